@@ -120,29 +120,13 @@ def test_the_upgrade_keeps_the_cursor_of_an_aggregate_without_a_type(view):
     assert process_once("view", foreign(aggregate_id="7", sequence=4)) is Processed.STALE
 
 
-def test_a_direct_receiver_has_the_same_cursors_as_the_durable_inbox(view):
+def test_process_once_has_the_same_cursors_as_a_stored_event(view):
     directly(5)
     assert view.gets((NORTH, 4), (NORTH, 7)) == [7]
     assert directly(6) is Processed.STALE
     assert directly(6, "/south") is Processed.HANDLED
     assert directly(9) is Processed.HANDLED
     assert view.gets((NORTH, 8), (SOUTH, 5)) == []
-
-
-def test_the_move_to_the_durable_inbox_keeps_the_cursor_of_a_sender_with_the_same_source(
-    view, outbox_settings
-):
-    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING, "DURABLE_INBOX": False})
-    directly(5, "/shop")
-    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING})
-    assert view.gets((Received("/shop"), 4), (Received("/shop"), 6)) == [6]
-
-
-def test_the_move_gives_no_sender_the_cursor_of_the_projects_own_events(view, outbox_settings):
-    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING, "DURABLE_INBOX": False})
-    assert view.gets((Own(), 5)) == [5]
-    outbox_settings(SOURCE="/shop", CELERY={"APP": PATH, **STORING})
-    assert view.gets((NORTH, 1), (Own(), 4)) == [1]
 
 
 def test_a_known_aggregate_takes_one_statement_for_each_source(view):

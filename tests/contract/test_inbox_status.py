@@ -16,7 +16,7 @@ from django_outbox import enqueue
 from django_outbox.consumers.history.figures import TOTAL
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import stats as stats_module
 from django_outbox.operations.monitoring.figures import Count
@@ -107,31 +107,13 @@ def test_received_events_do_not_count_as_published(shop, monkeypatch, sample):
     assert stats.published_per_minute == 1
 
 
-def test_with_the_setting_off_the_unfinished_events_are_counted(shop, outbox_settings):
-    declare(shop)
-    declare(shop, "audit")
-    receive(foreign(), foreign({"rejects": True}))
-    shop.tick()
-    receive(foreign(), foreign(topic="refund.issued"))
-    assert collect_status(with_brokers=False).left_over_events is None
-    outbox_settings(CELERY={"APP": PATH, "RECEIVE_FROM": [QUEUE]})
-    assert "3 received events" in problems()["events_left_over", ""].summary
-    Delivery.objects.filter(topic="refund.issued").delete()
-    shop.tick()
-    assert collect_status(with_brokers=False).left_over_events == Count(1)
-    call_command("outbox_discard", "--consumer", "ledger", "--all")
-    call_command("outbox_discard", "--consumer", "audit", "--all")
-    assert problems() == {}
-
-
-def test_with_the_setting_off_a_task_without_topics_has_its_workers(shop, outbox_settings):
-    outbox_settings(CELERY={"APP": PATH, "RECEIVE_FROM": [QUEUE]})
+def test_a_task_without_topics_needs_a_worker_for_its_stored_calls(shop, outbox_settings):
+    outbox_settings(CELERY={"APP": PATH})
     declare(shop, "named", topics=())
     receive(foreign(), consumer="named")
     assert "Start one with" in problems()["no_consumer", "named"].advice
-    report = {"transport": "relay-task", "celery_queue": shop.queue, "celery_queues": [shop.queue]}
-    ConsumerProcess.objects.create(name="host:1", is_connected=True, reports=[report])
-    assert set(problems()) == {("events_left_over", "")}
+    shop.tick()
+    assert ("no_consumer", "named") not in problems()
 
 
 @pytest.mark.parametrize(

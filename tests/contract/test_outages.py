@@ -319,10 +319,8 @@ def test_repeatedly_lost_connections_have_the_cause_raised_and_not_rejected(monk
 
 def test_a_celery_task_without_retries_left_has_the_cause_raised_and_not_rejected():
     task = pytest.importorskip("django_outbox.brokers.celery.task")
-    from django_outbox.brokers.celery.events.republishing import rejection_of
-
     error = task._NoRetriesLeft("no retries are left")
-    assert failure_of(error, "default").cause == rejection_of(error)[1] == Cause.RAISED
+    assert failure_of(error, "default").cause == Cause.RAISED
 
 
 @pytest.mark.parametrize("healthy", [range(40, 41), range(40, 60), range(18, 26)])

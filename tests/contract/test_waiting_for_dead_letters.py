@@ -8,11 +8,11 @@ import pika
 import pytest
 from django.utils.encoding import force_bytes
 
+from django_outbox.brokers.celery.events.arrivals import outline_of
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.rabbitmq.frames import encoded_properties, parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.celery.events.arrivals import outline_of
-from django_outbox.celery_workers.events.intake import Intake
+from django_outbox.celery_workers.events.reader_intake import ReaderIntake
 from django_outbox.consumers import consumer
 from django_outbox.databases.outboxes import outbox_for_tenant
 from django_outbox.deliveries import placeholders
@@ -197,7 +197,7 @@ def new_reader(ledger, shop, outbox_settings):
     outbox_settings(CONSUMERS={"DEAD_LETTERS_IN": "table"}, TOPOLOGY=topology)
 
     def start():
-        with closing(Intake(QUEUE, shop.app.tasks, lambda: None)) as intake:
+        with closing(ReaderIntake(QUEUE, shop.app.tasks, lambda: None)) as intake:
             return intake._inbox_of(outbox_for_tenant(None))
 
     return start

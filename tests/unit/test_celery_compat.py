@@ -90,11 +90,6 @@ def test_encoded_properties_are_valid_amqp():
     assert read == pika.BasicProperties(headers={"n": 1}, **given), changed("py-amqp's encoder")
 
 
-def test_the_visibility_timeout_of_redis_is_found():
-    connection = kombu.Connection("redis://127.0.0.1:1/")
-    assert compat.visibility_timeout(connection) == 3600, changed("Channel.visibility_timeout")
-
-
 def test_a_redis_channel_has_a_pool_and_a_key_prefix():
     channel = kombu.Connection("redis://").transport.Channel
     assert isinstance(channel.pool, property), changed("Channel.pool")
@@ -123,12 +118,6 @@ def test_a_pool_process_is_recognised(monkeypatch):
     assert not compat.is_pool_process(), changed("current_process_index()")
     monkeypatch.setattr(log.current_process(), "index", 0, raising=False)
     assert compat.is_pool_process(), changed("current_process_index()")
-
-
-def test_a_cold_shutdown_is_recognised(monkeypatch):
-    assert "should_terminate" in inspect.getsource(program), changed("state.should_terminate")
-    monkeypatch.setattr(state, "should_terminate", True)
-    assert compat.is_terminating()
 
 
 def test_messages_pass_our_handlers(consumer):

@@ -12,6 +12,7 @@ from django.utils import timezone
 from django_outbox.admin.deliveries import STATE_LABELS
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import steps_of, visible_destinations, visible_status
+from django_outbox.brokers.celery.events.received_call import Properties, ReceivedCall
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
@@ -20,9 +21,11 @@ from django_outbox.models import (
     StoredDeadLetter,
 )
 from django_outbox.operations.dead_letters import table
-from django_outbox.operations.dead_letters.queues import ON_REDIS
+from django_outbox.operations.dead_letters.content import content_of
+from django_outbox.operations.dead_letters.queues import OF_CELERY
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.transports.headers import QUEUE
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 from tests.support.celery_shop import shop
 from tests.support.databases import on_every_database
@@ -59,12 +62,15 @@ def store_work_of(name):
         )
     ProcessedMessage.objects.create(consumer=name, message_id=message_id)
     for queue in QUEUES:
+        fingerprint = uuid4().hex
+        call = ReceivedCall(queue, Properties({"task": name}, "application/json", "utf-8"), b"[]")
         StoredDeadLetter.objects.create(
-            queue=f"{ON_REDIS}:{queue}",
+            queue=f"{OF_CELERY}redis:{queue}",
             message_id=make("published", topic=topic).message_id,
             topic=topic,
             reason="KeyError",
-            fingerprint=uuid4().hex,
+            fingerprint=fingerprint,
+            content=content_of(call.raw({QUEUE: queue}), fingerprint),
             dead_at=timezone.now(),
             changed_at=timezone.now(),
         )

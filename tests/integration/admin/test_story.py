@@ -179,12 +179,11 @@ def test_a_dead_letter_on_kafka_is_not_shown_as_only_published(kafka, settings):
     assert story(row) == {"consumer ledger": "dead"}
 
 
-@pytest.mark.parametrize("options", [{}, {"autoretry_for": (ValueError,)}])
-def test_a_celery_task_is_found_although_it_is_not_in_the_registry(options):
+def test_a_celery_task_is_found_although_it_is_not_in_the_registry():
     app, seen = Celery("project", broker="memory://", set_as_current=False), []
     row, message = published()
 
-    @app.task(base=ConsumerTask, name="book", max_attempts=2, shared=False, **options)
+    @app.task(base=ConsumerTask, name="book", max_attempts=2, shared=False)
     def book(message):
         seen.extend(StoredFailure.objects.values_list("outcome", flat=True))
         fail(message)

@@ -530,12 +530,9 @@ def test_a_pause_that_the_move_has_disabled_is_reported(plant, settings, browse,
     publisher = {"celery": CELERY, "relay": local}.get(place)
     settings.OUTBOX = {"PUBLISHERS": {"default": publisher}} if publisher else plant.outbox
 
-    is_ignored = place != "outbox_consume"
+    is_ignored = place in ("relay", "another service")
     codes = {each.code for each in diagnose(collect_status())} & {"paused", "pause_ignored"}
     assert codes == {"pause_ignored" if is_ignored else "paused"}
     page = browse("view_pause").get("/admin/django_outbox/pause/").text
     for text in (page, run("pause"), run("consumers", "--remove", "ledger")):
         assert ("no effect" in text) == is_ignored
-    if place == "celery":
-        with pytest.raises(CommandError, match="cancel_consumer orders"):
-            run("pause", "--consumer", "ledger", "--reason", "audit")

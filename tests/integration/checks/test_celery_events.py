@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from celery import Celery, Task, current_app
 
+from django_outbox.celery_workers import installing
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
@@ -13,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 RABBITMQ, REDIS = "amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0"
 BACKEND = "django_outbox.publishers.celery.CeleryPublisher"
-OURS = {f"django_outbox.{level}{number}" for level in "WE" for number in range(191, 202)}
+OURS = {f"django_outbox.{level}{number}" for level in "WE" for number in range(191, 200)}
 
 
 @pytest.fixture
@@ -170,26 +171,15 @@ def test_a_cache_in_the_brokers_database(project, found, settings, broker, cache
     assert "secret" not in str(found())
 
 
-def test_a_consumer_task_on_sqs(project, found):
-    project({"#": "ledger.book"}, "sqs://key:secret@127.0.0.1:1", own=["ledger.book"])
-    assert "redrive policy" in found()["django_outbox.W200"].hint
-
-
-@pytest.mark.parametrize(
-    ("broker", "warning"),
-    [(REDIS, "django_outbox.W197"), ("sqs://key:secret@127.0.0.1:1", "django_outbox.W200")],
-)
-def test_tasks_and_consumers_that_get_deliveries_are_not_reported(
-    project, found, with_deliveries, broker, warning
-):
-    app = project({"user.created": "crm"}, broker)
+def test_tasks_and_consumers_that_get_deliveries_are_not_reported(project, found, with_deliveries):
+    app = project({"user.created": "crm"}, REDIS)
     add_task(app, "crm", topics=["user.created"])
     consumer("user.*", name="mailer")(lambda message: None)
-    assert set(found()) == {"django_outbox.E194", warning}
+    assert set(found()) == {"django_outbox.E194", "django_outbox.W197"}
     with_deliveries()
     assert found() == {}
-    project({"user.created": "crm"}, broker, own=["crm"])
-    assert set(found()) == {warning}
+    project({"user.created": "crm"}, REDIS, own=["crm"])
+    assert set(found()) == {"django_outbox.W197"}
 
 
 @pytest.mark.parametrize(
@@ -205,11 +195,19 @@ def test_an_unknown_queue_is_reported_only_for_own_tasks(
     assert found() == {}
 
 
-def test_a_limit_that_celerys_messages_cannot_keep(project, run_checks):
-    add_task(project({"#": "ledger.book"}), "ledger.book", max_rate="5/s")
-    assert "django_outbox.E222" in [each.id for each in run_checks(deploy=True)]
+def test_a_consumer_task_needs_the_setting_app(project, ids, outbox_settings):
+    app = project({"#": "ledger.book"})
+    assert "django_outbox.E223" not in ids(deploy=True)
+    add_task(app, "ledger.book", max_rate="5/s")
+    assert "django_outbox.E223" in ids(deploy=True)
+    with pytest.raises(SystemExit, match="E223"):
+        installing._exit_if_checks_fail()
+    outbox_settings(CELERY={"APP": "celery:current_app"})
+    assert "django_outbox.E223" not in ids(deploy=True)
 
 
-def test_options_that_contradict_each_other(project, found):
+def test_options_that_contradict_each_other(project, run_checks, outbox_settings):
     add_task(project({"#": "ledger.book"}), "ledger.book", max_attempts=1, retry_schedule=[1])
-    assert "max_attempts" in found()["django_outbox.E201"].msg
+    outbox_settings(CELERY={"APP": "celery:current_app"})
+    errors = [each.msg for each in run_checks() if each.is_serious()]
+    assert any("'ledger.book'" in each and "max_attempts" in each for each in errors)

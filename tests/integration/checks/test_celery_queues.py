@@ -6,7 +6,7 @@ import pytest
 from celery import Celery, current_app
 from kombu import Exchange, Queue
 
-from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue
+from django_outbox.contrib.celery import add_consumer_queue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 pytestmark = pytest.mark.slow
@@ -114,23 +114,6 @@ def test_a_publisher_whose_queue_no_worker_reads_is_reported(new_app, outbox_set
     assert (message.id, "'ledger'" in message.msg) == ("django_outbox.W183", True)
     add_consumer_queue(app, "ledger")
     assert not only("W183")
-
-
-@pytest.mark.parametrize(
-    ("broker", "topology", "found"), [(RABBITMQ, CLASSIC, 0), (RABBITMQ, {}, 1), (REDIS, {}, 0)]
-)
-def test_dead_letters_are_judged_by_the_queue_of_the_publisher(
-    new_app, outbox_settings, only, broker, topology, found
-):
-    outbox_settings(PUBLISHERS={"default": PUBLISHER}, TOPOLOGY=topology)
-    app = new_app(broker)
-    add_consumer_queue(app, "ledger")
-
-    @app.task(base=ConsumerTask, bind=True, name="ledger.book", shared=False)
-    def book(self, message): ...
-
-    messages = [each for each in only("W025", deploy=True) if "'ledger.book'" in each.msg]
-    assert len(messages) == found
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from django_outbox.celery_workers import installing
 from django_outbox.checks import durable_inbox, send_to
 from django_outbox.checks import settings as settings_checks
 from django_outbox.consumers.registry import isolated_registry, register_declared
-from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.contrib.celery import add_consumer_queue, add_periodic_tasks
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_mongodb, on_postgresql
 from tests.support.stored_deliveries import consumer
@@ -23,6 +23,7 @@ BROKER = "amqp://127.0.0.1:1/shop"
 STORING = {"RECEIVE_FROM": ["parcels"], "DURABLE_INBOX": True}
 CELERY = {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher", "TASKS": {"#": "other"}}
 RABBITMQ = {"BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher", "URL": BROKER}
+EXCHANGE = RABBITMQ | {"EXCHANGE": "events"}
 
 
 def handle(message):
@@ -75,10 +76,24 @@ def test_a_worker_with_a_misspelt_setting_exits_with_that_error(configure):
         installing._exit_if_checks_fail()
 
 
+def test_only_durable_inbox_refuses_a_broker_that_keeps_no_order(configure, app):
+    configure({"RECEIVE_FROM": ["parcels"]})
+    app.conf.broker_url = "redis://127.0.0.1:6379/0"
+    assert not ids(durable_inbox.check_queues())
+
+
 @on_mongodb
-def test_mongodb_is_refused(database, configure):
-    configure(STORING)
-    assert "django_outbox.E362" in ids(durable_inbox.check_databases())
+@pytest.mark.parametrize("way", ["RECEIVE_FROM", "add_consumer_queue"])
+def test_mongodb_is_refused(database, configure, app, way):
+    configure({})
+    assert not ids(durable_inbox.check_databases())
+    if way == "RECEIVE_FROM":
+        configure({way: ["parcels"]})
+    else:
+        add_consumer_queue(app, "parcels")
+    [error] = durable_inbox.check_databases()
+    assert error.id == "django_outbox.E362"
+    assert "outbox_consume --queue" in error.hint
 
 
 @pytest.mark.parametrize(
@@ -95,13 +110,13 @@ def test_a_route_into_a_stored_queue_is_refused(configure, app, name):
     app.conf.task_routes = {name: {"queue": "parcels"}}
     add_task(app, "ship", topics=["parcel.*"])
     app.task(handle, name="plain", shared=False)
-    configure(STORING)
+    configure({"RECEIVE_FROM": ["parcels"]})
     with isolated_registry():
         register_declared(consumer("ledger"))
         [error] = durable_inbox.check_queues()
     assert error.id == "django_outbox.E364"
     assert name.removesuffix("*") in error.msg
-    configure({"RECEIVE_FROM": ["parcels"], "SEND_TO": {"labels": ["label.*"]}})
+    configure({"SEND_TO": {"labels": ["label.*"]}})
     assert not ids(durable_inbox.check_queues())
 
 
@@ -117,19 +132,16 @@ def test_a_task_s_own_queue_is_refused_only_if_it_is_stored(configure, app):
 @pytest.mark.parametrize(
     ("publisher", "pattern", "errors"),
     [
-        (CELERY | {"QUEUE": "parcels", "APP": f"{__name__}:shop"}, "#", ["django_outbox.E365"]),
-        (
-            CELERY | {"QUEUE": "parcels", "URL": "amqp://localhost:1/shop"},
-            "#",
-            ["django_outbox.E365"],
-        ),
-        (CELERY | {"QUEUE": "parcels", "URL": "amqp://127.0.0.1:1/other"}, "#", []),
-        (CELERY | {"QUEUE": "labels", "URL": BROKER}, "#", []),
-        (RABBITMQ | {"EXCHANGE": "events"}, "parcel.sent", ["django_outbox.E365"]),
-        (RABBITMQ | {"EXCHANGE": "events"}, "#", []),
+        (CELERY | {"QUEUE": "parcels", "APP": f"{__name__}:shop"}, "#", []),
+        (EXCHANGE | {"URL": "amqp://localhost:1/shop"}, "parcel.sent", ["django_outbox.E365"]),
+        (EXCHANGE | {"URL": "amqp://127.0.0.1:1/other"}, "parcel.sent", []),
+        (EXCHANGE, "parcel.sent", ["django_outbox.E365"]),
+        (EXCHANGE, "#", []),
     ],
 )
-def test_a_publisher_that_sends_to_a_stored_queue_is_refused(configure, publisher, pattern, errors):
+def test_a_publisher_that_sends_cloud_events_to_a_stored_queue_is_refused(
+    configure, publisher, pattern, errors
+):
     configure(
         STORING,
         PUBLISHERS={"out": publisher},

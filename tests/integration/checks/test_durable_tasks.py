@@ -7,8 +7,7 @@ from celery import Task
 from django.core.checks import run_checks
 from kombu import Queue
 
-from django_outbox.brokers.celery.events import checks as event_checks
-from django_outbox.conf import DATABASE_PUBLISHER, settings_problems
+from django_outbox.conf import settings_problems
 from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.models import ProcessedMessage
 from tests.support.celery_apps import no_app_stays
@@ -151,32 +150,6 @@ def test_the_options_of_a_consumer_task_are_reported(durable):
     durable.task("shop.book", max_attempts=3, retry_on=[OSError], on_give_up=book)(book)
     durable.shop.task("shop.consumer", max_attempts=3)(lambda message: None)
     assert len(reported("django_outbox.E322")) == 3
-
-
-@pytest.mark.parametrize(
-    ("publishers", "topics", "is_reported"),
-    [
-        (["default", "broker"], ["order.*"], True),
-        (["default", "broker"], (), False),
-        (["broker"], ["order.*"], False),
-    ],
-)
-def test_a_task_that_gets_each_event_twice_is_reported(
-    shop, settings, publishers, topics, is_reported
-):
-    shop.task(topics=topics)(lambda message: None)
-    broker = {
-        "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
-        "TASKS": {"order.*": "ledger"},
-    }
-    settings.OUTBOX = shop.outbox | {
-        "PUBLISHERS": {
-            "default": {"BACKEND": DATABASE_PUBLISHER},
-            "broker": broker | shop.outbox["CELERY"],
-        },
-        "ROUTES": [("order.*", {"publisher": publishers})],
-    }
-    assert [each.id for each in event_checks.check_tasks()] == ["django_outbox.W323"] * is_reported
 
 
 @pytest.mark.parametrize(

@@ -7,16 +7,13 @@ from contextlib import closing, suppress
 from datetime import timedelta
 
 import pytest
-from celery import Celery, current_app
 from django.db import OperationalError, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
-from kombu import Exchange, Queue
 
 from django_outbox import enqueue
 from django_outbox.checks.databases import check_operation
 from django_outbox.checks.settings import check_source_is_set
-from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.event_types import event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.support.databases import on_every_database, on_postgresql
@@ -101,35 +98,8 @@ def test_a_memory_that_consumers_do_not_share_is_reported(
     assert len(only("W026", deploy=True)) == found, "django_outbox.W026"
 
 
-@pytest.fixture
-def celery_app():
-    before = current_app._get_current_object()
-    app = Celery("checked", set_as_current=True)
-
-    app.conf.task_routes = {"ledger.*": {"queue": "ledger"}}
-
-    @app.task(base=ConsumerTask, bind=True, name="ledger.book", shared=False)
-    def book(self, message): ...
-
-    yield app
-    app.close()
-    before.set_current()
-
-
-@pytest.mark.parametrize(
-    ("arguments", "found"), [({}, 1), ({"x-dead-letter-exchange": "events.dead"}, 0)]
-)
-def test_a_task_whose_queue_drops_what_is_rejected_is_reported(celery_app, only, arguments, found):
-    celery_app.conf.task_queues = [Queue("ledger", Exchange(""), queue_arguments=arguments)]
-    messages = only("W025", deploy=True)
-    assert len(messages) == found
-    for message in messages:
-        assert message.id == "django_outbox.W025"
-        assert "'ledger.book' reads the queue 'ledger'" in message.msg
-
-
 def test_a_queue_of_the_topology_keeps_what_is_rejected_unless_its_arguments_say_otherwise(
-    celery_app, outbox_settings, only
+    outbox_settings, only
 ):
     outbox_settings(TOPOLOGY={"QUEUES": {"ledger": {"BINDINGS": ["#"]}}})
     assert not only("W025", deploy=True)

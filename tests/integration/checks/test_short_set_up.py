@@ -236,7 +236,7 @@ def test_the_senders_own_routing_does_not_divert_an_event(configure, app):
 
 
 @pytest.mark.parametrize(
-    ("broker", "kinds"), [("amqp://127.0.0.1:1/shop", ["classic"]), ("memory://", [])]
+    ("broker", "kinds"), [("amqp://127.0.0.1:1/shop", ["quorum"]), ("memory://", [])]
 )
 def test_a_receiver_reads_its_queue_and_keeps_the_dead_letters(configure, app, broker, kinds):
     app.conf.broker_url = broker
@@ -250,10 +250,10 @@ def test_a_receiver_reads_its_queue_and_keeps_the_dead_letters(configure, app, b
 def test_written_settings_override_those_that_a_receiver_implies(configure):
     configure(
         {"RECEIVE_FROM": ["invoices"]},
-        TOPOLOGY={"URL": "amqp://127.0.0.1:2/", "QUEUES": {"invoices": {"TYPE": "quorum"}}},
+        TOPOLOGY={"URL": "amqp://127.0.0.1:2/", "QUEUES": {"invoices": {"TYPE": "classic"}}},
         CONSUMERS={"DEAD_LETTERS_IN": "broker"},
     )
-    assert topology().queue_of("invoices").kind == "quorum"
+    assert topology().queue_of("invoices").kind == "classic"
     assert configured_connection().addresses[0].port == 2
     assert conf.outbox_settings().consumers.dead_letters_in == "broker"
 

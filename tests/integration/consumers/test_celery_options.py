@@ -6,24 +6,22 @@ from typing import Optional
 
 import pytest
 from celery.contrib.django.task import DjangoTask
-from celery.exceptions import Ignore, Retry
 from django.db import transaction
 from pydantic import BaseModel
 
 from django_outbox import Message
-from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
 from django_outbox.exceptions import MalformedMessage, RejectMessage
-from django_outbox.models import Delivery, ProcessedMessage
+from django_outbox.models import Delivery
 from django_outbox.testing import make_message
 from tests.support.celery_shop import shop
 from tests.support.databases import on_mysql
-from tests.support.deliveries import book, booked, send, states
+from tests.support.deliveries import book, booked, make_due, send, states
 from tests.support.early_commits import commit_early
 from tests.support.messages import received
+from tests.support.storing_worker import worker
 
-__all__ = ["shop"]
+__all__ = ["shop", "worker"]
 
 pytestmark = pytest.mark.slow
 
@@ -65,22 +63,19 @@ def test_replace_is_refused_inside_the_handlers_own_transaction(shop, mail, mode
     assert (states(), booked(), len(shop.take(mail.name))) == ([("dead", 1)], [], 0)
 
 
-def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch):
-    @shop.task(bind=True)
+def test_a_stored_call_is_retried_without_a_message_and_can_be_replaced(shop, mail, worker):
+    @shop.task(bind=True, topics=())
     def ledger(self, message):
         book(message)
-        raise self.replace(mail.si()) if self.request.retries else self.retry()
+        raise self.replace(mail.si()) if self.request.retries else self.retry(countdown=600)
 
-    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
-    request = {"id": "7", "args": [{"n": 1}], "called_directly": False, "delivery_info": {}}
-    ledger.push_request(**request)
-    with pytest.raises(Retry):
-        ledger({"n": 1})
-    assert len(shop.take()) == 1
-    ledger.pop_request()
-    ledger.push_request(**request, retries=1)
-    with pytest.raises(Ignore):
-        ledger({"n": 1})
+    ledger.delay({"n": 1})
+    worker.read()
+    shop.work()
+    assert (states(), booked()) == ([("pending", 1)], [])
+    assert worker.read() == []
+    make_due()
+    shop.tick()
     assert (booked(), len(shop.take(mail.name))) == ([1], 1)
 
 
@@ -169,51 +164,23 @@ def test_an_assertion_about_a_consumer_task_is_referred_to_its_topics(shop, outb
 
 
 @on_mysql
-def test_autoretry_does_not_repeat_a_task_that_has_committed_early(database, shop):
+@pytest.mark.parametrize("is_called", [False, True])
+def test_autoretry_does_not_repeat_a_task_that_has_committed_early(
+    database, shop, worker, is_called
+):
     @shop.task(autoretry_for=(Exception,))
     def ledger(message):
         commit_early()
         raise ValueError
 
-    send(1)
+    if is_called:
+        ledger.delay({"n": 1})
+        worker.read()
+    else:
+        send(1)
     shop.work()
     assert states() == [("dead", 1)]
     assert Delivery.objects.get().last_cause == "partly_committed"
-
-
-@on_mysql
-def test_a_hard_time_limit_after_an_early_commit_still_ends_the_process(
-    database, shop, monkeypatch
-):
-    """The worker sends the message again, and only counted crashes end that."""
-
-    @shop.task(topics=())
-    def ledger(message):
-        commit_early()
-        raise SystemExit
-
-    monkeypatch.setattr(compat, "is_pool_process", lambda: True)
-    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
-    ledger.push_request(id="7", args=[{"n": 1}], called_directly=False, delivery_info={})
-    with pytest.raises(SystemExit):
-        ledger({"n": 1})
-    ledger.pop_request()
-    assert not ProcessedMessage.objects.exists()
-
-
-@on_mysql
-def test_no_retry_is_sent_after_an_early_commit(database, shop, monkeypatch):
-    @shop.task(topics=(), autoretry_for=(ValueError,))
-    def ledger(message):
-        commit_early()
-        raise ValueError
-
-    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
-    ledger.push_request(id="7", args=[{"n": 1}], called_directly=False, delivery_info={})
-    with pytest.raises(RejectMessage, match="committed its transaction early"):
-        ledger({"n": 1})
-    ledger.pop_request()
-    assert shop.take() == []
 
 
 def test_a_delivery_is_rolled_back_and_retried_although_the_handler_catches_the_retry(shop):

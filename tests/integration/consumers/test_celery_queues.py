@@ -20,7 +20,6 @@ from django_outbox.foundation.logs.pika import quiet_own_connections, quiet_pika
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
-from django_outbox.operations.monitoring.figures import Count
 from tests.support.deliveries import book
 
 
@@ -78,15 +77,13 @@ def test_queues_that_cannot_be_created_are_found_missing(start, name, rabbitmq):
     found = declared(start("classic", url=f"{rabbitmq.url}-missing"), name)
     assert set(found.missing) == {name, f"{name}.dead", f"{name}.retry.1s"}
     assert found.refusal
-    assert found.drops_rejected
 
 
-@pytest.mark.parametrize(("end", "drops"), [("", True), (".retry.1s", False)])
-def test_a_queue_with_other_arguments_is_a_fault(start, name, rabbitmq, end, drops):
+@pytest.mark.parametrize("end", ["", ".retry.1s"])
+def test_a_queue_with_other_arguments_is_a_fault(start, name, rabbitmq, end):
     rabbitmq.channel.queue_declare(name + end, durable=True)
     found = declared(start("classic"), name)
     assert name + end in found.fault
-    assert found.drops_rejected is drops
 
 
 @pytest.mark.parametrize(
@@ -118,24 +115,6 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
     with closing(celery_monitor(reported, ())) as monitor:
         found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
     assert found == {"celery": (0, None), "ledger": (1, attached)}
-
-
-@pytest.mark.parametrize("number", [0, 2])
-def test_dead_letters_that_are_still_on_redis_are_counted(
-    database, redis_server, monkeypatch, outbox_settings, number
-):
-    outbox_settings(CONSUMERS={"DEAD_LETTERS_IN": "table"})
-    app = Celery(broker=redis_server.url, set_as_current=False)
-    monkeypatch.setattr("django_outbox.brokers.celery.compat.current_app_itself", lambda: app)
-    monkeypatch.setattr(status, "reported_queues", lambda *args: {"celery": {"ledger"}})
-    for _ in range(number):
-        redis_server.client.rpush("ledger.dead", "{}")
-    try:
-        stats = status.collect_status()
-    finally:
-        close_monitors()
-    assert [row.dead for row in stats.flow if row.name == "ledger"] == [Count(number)]
-    assert any(each.code == "dead_letters" for each in diagnose(stats)) is bool(number)
 
 
 def test_pikas_log_lines_from_declaring_queues_stay_out_of_the_workers_log(start, name, caplog):

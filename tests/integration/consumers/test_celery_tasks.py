@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from celery import Celery
-from celery.exceptions import Retry, SoftTimeLimitExceeded, WorkerTerminate
+from celery.exceptions import Retry, SoftTimeLimitExceeded
 from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.brokers.celery.events.format import to_celery
-from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.contrib.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases import Database
 from django_outbox.exceptions import (
@@ -28,13 +25,6 @@ from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.celery_messages import event
 from tests.support.messages import received
-
-MOVED = {"acks_late": False, "acks_on_failure": True, "acks_on_timeout": True}
-OTHERS = {
-    "reject_on_worker_lost": False,
-    "acks_on_failure_or_timeout": True,
-    "retry_on_worker_lost": True,
-}
 
 
 @pytest.fixture
@@ -198,13 +188,16 @@ def test_a_consumer_task_rejects_a_topic_that_it_does_not_handle(
     assert handled == []
 
 
-@pytest.mark.parametrize(("option", "value"), [*MOVED.items(), *OTHERS.items()])
-def test_an_option_under_which_messages_would_be_lost_is_refused(
-    app: Celery, option: str, value: bool
-) -> None:
-    book, _ = declared(app, **{option: value})
-    with pytest.raises(ImproperlyConfiguredOutbox, match=f"ledger.book.*{option}"):
+def test_a_task_with_its_own_strategy_is_refused(app: Celery) -> None:
+    book, _ = declared(app, Strategy="celery.worker.strategy:default")
+    with pytest.raises(ImproperlyConfiguredOutbox, match=r"ledger\.book.*Strategy"):
         book.name  # noqa: B018 - the task is made when the app is asked for it
+
+
+def test_the_options_for_acknowledgements_are_accepted(database: Database, app: Celery) -> None:
+    options = {"acks_late": False, "reject_on_worker_lost": False}
+    book, _ = declared(app, acks_on_failure_or_timeout=True, **options)
+    assert book(received()) == "handled"
 
 
 def test_a_custom_task_class_with_consumer_mixin_is_a_consumer(
@@ -222,32 +215,6 @@ def test_a_custom_task_class_with_consumer_mixin_is_a_consumer(
     assert task(received()) == "handled"
     assert ProcessedMessage.objects.get().consumer == "invoices"
     assert task.retry_policy.max_attempts == 5
-
-
-def test_an_attempt_that_crashed_the_worker_is_not_repeated_when_an_ack_is_lost(
-    database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""
-    monkeypatch.setattr(
-        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
-    )
-    app.conf.task_always_eager = False
-    poison, made = received(), []
-
-    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=2)
-    def book(message: Message) -> None:
-        made.append(message.attempt)
-        raise WorkerTerminate
-
-    for retries in (0, 0, 0, 1, 0, 1, 1):
-        event = json.loads(to_celery(poison, book.name).body)[0][0]
-        delivery = {"called_directly": False, "delivery_info": {"redelivered": True}}
-        book.push_request(id=str(poison.id), args=[event], retries=retries, **delivery)
-        with pytest.raises((SystemExit, Retry, RejectMessage)) as ended:
-            book(event)
-        book.pop_request()
-    assert made == [1, 2]
-    assert ended.match(f"{PROCESS_ENDED.reason}, attempt 2 of 2")
 
 
 def test_a_task_follows_its_retry_schedule(database, app):

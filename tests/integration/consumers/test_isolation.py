@@ -7,26 +7,27 @@ import pickle
 from dataclasses import replace
 
 import pytest
-from celery import Celery
-from celery.exceptions import Retry
 from django.db import transaction
 
-from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
-from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.exceptions import RejectMessage
-from django_outbox.messages import read_json
+from django_outbox.models import Delivery
 from django_outbox.signals import consumer_failed
+from tests.support.celery_shop import shop
 from tests.support.databases import on_every_database_and_mongodb
+from tests.support.deliveries import states
 from tests.support.key_service import key_provider_down
 from tests.support.messages import received
 from tests.support.ports import free_port
+from tests.support.storing_worker import worker
+
+__all__ = ["shop", "worker"]
 
 pytestmark = pytest.mark.slow
 
@@ -148,37 +149,27 @@ def test_an_outage_of_the_cache_in_seen_mode_counts_no_attempt(database, setting
     assert isinstance(deliver(consumer, received()), Postpone)
 
 
-def call_in_celery(handler, **options):
-    app = Celery("project", broker="memory://", set_as_current=False)
+@pytest.fixture
+def call_in_celery(shop, worker):
+    """Return a function that sends a call to a task with a handler, and lets a worker handle it."""
 
-    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=1, **options)
-    def book(message):
-        handler(message)
+    def call(handler, **options):
+        shop.task(max_attempts=1, **options)(lambda message: handler(message)).delay({})
+        worker.read()
+        shop.work()
 
-    message = received()
-    event = read_json(to_celery(message, book.name).body)[0][0]
-    book.push_request(id=str(message.id), args=[event], retries=0, called_directly=False)
-    try:
-        book(event)
-    finally:
-        book.pop_request()
+    return call
 
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}], ids=["plain", "auto"])
-def test_celery_counts_no_attempt_while_the_key_provider_is_down(database, monkeypatch, options):
-    monkeypatch.setattr(
-        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
-    )
-    monkeypatch.setattr("django_outbox.brokers.celery.events.task_message._OUTAGE_TIMEOUT", 0)
-    with key_provider_down(), pytest.raises(Retry) as again:
+def test_celery_counts_no_attempt_while_the_key_provider_is_down(call_in_celery, options):
+    with key_provider_down():
         call_in_celery(wrapping, **options)
-    assert again.value.sig.options["retries"] == 0
+    assert states() == [("pending", 0)]
 
 
 @pytest.mark.parametrize("error", ESCAPING[1:], ids=kind)
-def test_celery_counts_a_cancelled_handler_as_a_failed_attempt(database, monkeypatch, error):
-    monkeypatch.setattr(
-        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
-    )
-    with pytest.raises(RejectMessage, match=kind(error)):
-        call_in_celery(lambda message: throw(error))
+def test_celery_counts_a_cancelled_handler_as_a_failed_attempt(call_in_celery, error):
+    call_in_celery(lambda message: throw(error))
+    assert states() == [("dead", 1)]
+    assert kind(error) in Delivery.objects.get().last_error

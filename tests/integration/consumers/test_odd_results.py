@@ -5,20 +5,16 @@ import dataclasses
 from contextlib import suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
-from uuid import uuid4
 
 import pytest
-from celery import Celery
 from django.core.management import CommandError
 from django.db import DatabaseError, OperationalError, connection
 from django.utils.translation import gettext_lazy
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from django_outbox.brokers.celery.events.task_message import TaskMessage
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.exceptions import PostponeMessage, RejectMessage
@@ -26,10 +22,13 @@ from django_outbox.models import Delivery, OutboxMessage, StoredFailure
 from django_outbox.relay.loop import Relay
 from django_outbox.transports import SourceUnavailable
 from tests.integration.django_tasks.conftest import BACKEND, LOCAL
+from tests.support.celery_shop import shop
 from tests.support.databases import on_mysql, on_postgresql, on_postgresql_and_mysql, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 from tests.support.tasks import task
 from tests.testapp.models import LedgerEntry
+
+__all__ = ["shop"]
 
 pytestmark = pytest.mark.slow
 
@@ -195,19 +194,20 @@ def test_the_next_message_is_handled_whatever_a_handler_raises_or_returns(
     check()
 
 
-def test_a_celery_task_has_a_storable_result_whatever_its_handler_raises_or_returns(caplog):
-    app = Celery("project", broker="memory://", set_as_current=False)
-    odd = app.task(base=ConsumerTask, name="odd", shared=False)(odd_consumer)
+def test_a_celery_task_has_a_storable_result_whatever_its_handler_raises_or_returns(shop, caplog):
+    shop.task("odd", topics=["odd"])(odd_consumer)
+    store_consumers()
 
     @for_odd_results
     def check(pairs):
+        for model in (Delivery, OutboxMessage, StoredFailure, LedgerEntry):
+            model.objects.all().delete()
         plan(*pairs)
-        for number, (kind, _) in enumerate(pairs):
-            odd.push_request(id=str(uuid4()))
-            result, *_ = TaskMessage(odd, odd._new_attempt)._attempt(({"n": number},), {})
-            odd.pop_request()
-            assert kind is None or b"\0" not in result.reason.encode()
-        assert calls == list(range(len(pairs)))
+        send(*range(len(pairs)), topic="odd")
+        shop.tick()
+        assert set(calls) == set(range(len(pairs)))
+        assert len(booked("odd")) + StoredFailure.objects.count() == len(pairs)
+        assert not Delivery.objects.running().exists()
         assert b"\0" not in caplog.text.encode()
 
     check()

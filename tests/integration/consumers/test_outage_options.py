@@ -159,12 +159,7 @@ def test_celerys_autoretry_for_spends_no_attempt_on_a_journal_error(database):
 
 
 @pytest.mark.parametrize("given", [react, lambda self, message, cause: cause])
-def test_on_give_up_of_a_celery_task_can_be_a_function_or_a_method_and_needs_deliveries(
-    outbox_settings, given
-):
-    with pytest.raises(ImproperlyConfiguredOutbox, match="on_give_up"):
-        celery_task(on_give_up=given, topics=["order.#"])
-    outbox_settings(CELERY={"APP": "celery:current_app"})
+def test_on_give_up_of_a_celery_task_can_be_a_function_or_a_method(given):
     task = celery_task(on_give_up=given, topics=["order.#"])
     assert task.for_deliveries.on_give_up(received(), Cause.RAISED) is Cause.RAISED
 

@@ -158,6 +158,6 @@ def test_mistakes_are_refused(shop, outbox_settings):
     with pytest.raises(TypeError):
         make_message(OutboxMessage(), source="/billing")
     outbox_settings(CELERY={"APP": PATH})
-    with pytest.raises(ImproperlyConfiguredOutbox, match="DURABLE_INBOX"):
+    with pytest.raises(ImproperlyConfiguredOutbox, match="RECEIVE_FROM"):
         outbox.receive("order.placed", {})
     assert not OutboxMessage.objects.exists()
