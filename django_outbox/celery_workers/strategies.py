@@ -20,7 +20,7 @@ from django_outbox.foundation.libraries.guards import skip
 def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:
     """Return the function that receives the messages of the wake-up task.
 
-    A wake-up for a task with a rate limit waits in that task's token bucket. It is acknowledged first,
+    A wake-up for a task with a rate limit waits in that task's token bucket. It is acknowledged at once,
     so that it does not use up the worker's prefetch limit, and it replaces the one that waits there.
     """
     strategy: Any = symbol_by_name(Task.Strategy)
@@ -42,17 +42,15 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
             return None
         # Under this name, Celery would log that the consumer's task has succeeded, even if it has failed.
         name = str(message.headers.pop("shadow", None))
-        if arguments.get("work") in (Work.TICK, Work.RUNNER):
-            acknowledge()
-            if _is_waiting(task, arguments):
-                return None
-            ack = skip
-            reject = skip
-        if not compat.has_rate_limit(consumer, name):
+        is_routine = arguments.get("work") in (Work.TICK, Work.RUNNER)
+        if compat.has_rate_limit(consumer, name):
+            compat.drop_rate_limited(consumer, name, task.name)
+            receiver(name)(message, body, skip, skip, *args, **kwargs)
+        elif not is_routine:
             return receiver(task.name)(message, body, ack, reject, *args, **kwargs)
-        acknowledge()
-        compat.drop_rate_limited(consumer, name, task.name)
-        return receiver(name)(message, body, skip, skip, *args, **kwargs)
+        elif not _is_waiting(task, arguments):
+            receiver(task.name)(message, body, skip, skip, *args, **kwargs)
+        return acknowledge()  # After an error, it is rejected instead.
 
     return receive
 
@@ -71,13 +69,13 @@ def periodic_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Cal
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> None:
         message.decode()  # Celery rejects a message that this refuses.
-        ack(logger, compat.connection_errors(consumer))
         if task.name == RELAY_TASK:
             warn_of_other_project(message.headers)
             main.search_now(is_from_beat=True)
         elif not _is_waiting(task, {}):
             main.note_pruning()
             to_pool(message, body, skip, skip, *args, **kwargs)
+        ack(logger, compat.connection_errors(consumer))  # After an error, it is rejected instead.
 
     return receive
 
