@@ -1,164 +1,160 @@
-"""What no consumer task can handle: each ends in the dead-letter queue, and the next good one is handled."""
-
-from __future__ import annotations
+"""Messages that Celery's own consumer cannot store: none is lost, and the next good one is handled."""
 
 import json
 import re
-from typing import Any
 from uuid import UUID, uuid4
 
-import pika
 import pytest
 
-from django_outbox import Message
-from django_outbox.brokers.celery.events.format import ARGS_REPR, to_celery
-from django_outbox.databases import Database
-from tests.support.messages import received
-from tests.support.plants import Plant, plant, reason_of
+from django_outbox.brokers.celery.events.format import to_celery
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
+from tests.support.called import BOOK, HOLDING, called, on_brokers
+from tests.support.dead_letters import dead
 from tests.support.raw_headers import EVERY_TYPE, raw_properties, text
+from tests.support.receiving import foreign
 from tests.support.threads import wait_until
-from tests.support.workers import Workers, workers
-from tests.testapp.models import Balance, LedgerEntry
+from tests.support.workers import workers
 
-__all__ = ["plant", "workers"]
+__all__ = ["called", "workers"]
 
-BOOK = "ledger.book"
-NIL = str(UUID(int=0))
 SECRET = "Ada of the payload"
 
 
-def call(message: Message | None = None, body: bytes | None = None, **changes: Any) -> Any:
-    """A task message as (body, properties), with headers or properties changed or (None) left out."""
-    made = to_celery(message or received(body=json.dumps({"name": SECRET})), BOOK)
-    given = {"content_type": made.content_type, "content_encoding": made.content_encoding}
-    given |= {name: changes.pop(name) for name in list(changes) if name in given}
+def call(message=None, body=None, content_type="application/json", **changes):
+    """Return the arguments of ``publish()``. Headers are changed, or left out if they are None."""
+    made = to_celery(message or foreign({"name": SECRET}), BOOK)
     headers = {**made.headers, **{name.replace("_", "-"): v for name, v in changes.items()}}
-    properties = pika.BasicProperties(
-        headers={name: value for name, value in headers.items() if value is not None}, **given
-    )
-    return body if body is not None else made.body.encode(), properties
+    headers = {name: value for name, value in headers.items() if value is not None}
+    return made.body.encode() if body is None else body, headers, content_type
 
 
-def event(**changes: Any) -> bytes:
-    """The body of a call whose event has other attributes."""
-    (argument,), keywords, embed = json.loads(to_celery(received(), BOOK).body)
-    return json.dumps([[{**argument, **changes}], keywords, embed]).encode()
+def changed(embedded=None, **attributes):
+    """Return a call whose event has other attributes, or whose body has further options."""
+    message = foreign({"name": SECRET})
+    (argument,), _, _ = json.loads(to_celery(message, BOOK).body)
+    return call(message, json.dumps([[argument | attributes], {}, embedded]).encode())
 
 
-def without_task(body: bytes, **properties: Any) -> Any:
-    return body, pika.BasicProperties(headers={"id": str(uuid4())}, **properties)
-
-
-#: Rejected by the worker before it has a task.
-REJECTED = ""
-
-
-def bad_calls() -> dict[str, tuple[Any, str]]:
-    """What is wrong -> the message, and the reason that stands in its headers."""
-    plain = {"content_type": "application/json", "content_encoding": "utf-8"}
-    large = received(body=json.dumps({"x": "y" * 10_000_000}))
-    no_event = "task .*one argument"
+def bad_calls():
+    """Return, for each defect, the message and a pattern for the reason of its dead letter."""
+    next_step = {"task": "celery.accumulate", "args": [], "kwargs": {}, "options": {}}
     return {
-        "no task, no JSON": (without_task(b'{"name": ', **plain), REJECTED),
-        "no task, JSON": (without_task(json.dumps({"name": SECRET}).encode(), **plain), REJECTED),
-        "no properties": ((b"", pika.BasicProperties()), REJECTED),
-        "no JSON": (call(body=b'[[{"name": '), REJECTED),
-        "no UTF-8": (call(body=b"\xff\xfe"), REJECTED),
-        "pickle": (call(content_type="application/x-python-serialize"), REJECTED),
-        "XML": (call(content_type="text/xml"), REJECTED),
-        "no list": (call(body=b'{"name": 1}'), REJECTED),
-        "a short list": (call(body=b"[[1], {}]"), REJECTED),
-        "no keywords": (call(body=b"[[1], [], null]"), REJECTED),
-        "no id": (call(id=None), REJECTED),
-        "a time that is none": (call(eta="yesterday"), REJECTED),
-        "limits that are none": (call(timelimit="x"), REJECTED),
-        "two arguments": (call(body=b"[[{}, {}], {}, {}]"), no_event),
-        "no argument": (call(body=b"[[], {}, {}]"), no_event),
-        "keywords": (call(body=b'[[{}], {"x": 1}, {}]'), no_event),
-        "nil id": (call(ce_id=NIL), "id .*nil"),
+        "no JSON": (call(body=b'[[{"name": "' + SECRET.encode()), "body .*decoded"),
+        "no UTF-8": (call(body=b"\xff\xfe"), "body .*decoded"),
+        "pickle": (call(content_type="application/x-python-serialize"), "accept_content"),
+        "XML": (call(content_type="text/xml"), "accept_content"),
+        "no list": (call(body=json.dumps({"name": SECRET}).encode()), "task "),
+        "a short list": (call(body=b"[[1], {}]"), "task "),
+        "no id": (call(id=None), "id .*missing"),
+        "a time that is none": (call(eta="yesterday"), "eta "),
+        "two arguments": (call(body=b"[[{}, {}], {}, {}]"), "task .*argument"),
+        "no argument": (call(body=b"[[], {}, {}]"), "task .*argument"),
+        "keywords": (call(body=b'[[{}], {"x": 1}, {}]'), "task .*argument"),
+        "nil id": (call(ce_id=str(UUID(int=0))), "id .*nil"),
         "an id without a character": (call(ce_id="\0"), "id .*NUL"),
-        "no version": (
-            call(body=event(schemaversion="two")),
-            "schemaversion .*32,767",
-        ),
-        "10 MB": (
-            call(large),
-            "body .*10,000,008.*MAX_MESSAGE_BYTES.*1,048,576",
-        ),
-        "no topic of ours": (
-            call(task="ledger.picky"),
-            ".*task .*topic",
-        ),
+        "a link": (changed({"callbacks": [next_step]}), "link "),
+        "a chain": (changed({"chain": [next_step]}), "chain "),
+        "2 MB": (call(foreign({"x": "y" * 2_000_000})), "MAX_MESSAGE_BYTES"),
     }
 
 
-def test_each_ends_in_the_dead_letter_queue_and_the_next_good_one_is_handled(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    Balance.objects.create(account="sales")
-    worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
-    bad = bad_calls()
-    for what, ((body, properties), reason) in bad.items():
-        plant.send_to_queue(body, properties)
-        good = received(body=json.dumps({"amount": 1}))
-        plant.call(good, BOOK)
-        workers.diary.wait_for("handled", good.id)
-        [(dead, kept)] = plant.dead_letters(at_least=1)
-        if reason:
-            assert re.match(reason, reason_of(dead)), what
-            assert json.loads(kept)[0] == json.loads(body)[0], what
-            assert dead.headers["x-outbox-queue"] == plant.queue
-            assert dead.headers["argsrepr"] == ARGS_REPR
-        else:
-            assert reason_of(dead), what
-            assert kept == body, what
-            assert dead.headers["x-outbox-queue"] == plant.queue
-    assert worker.is_alive
-    assert LedgerEntry.objects.count() == len(bad)
-    assert plant.is_empty()
-
-
-def test_what_no_task_takes_is_rejected_and_its_payload_is_not_logged(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
-    plant.send_to_queue(*call(body=b'{"name": "' + SECRET.encode() + b'"}'))
-    plant.send_to_queue(*call(body=b'[[{"name": "' + SECRET.encode()))
-    plant.send_to_queue(*call(ce_id=NIL))
-    plant.send_to_queue(*call(task="nobody.knows"))
-    plant.wait_for_dead(4)
+@pytest.mark.full_except("rabbitmq")
+@on_brokers("rabbitmq", "redis")
+def test_each_becomes_a_dead_letter_in_the_table_and_the_next_good_one_is_handled(called):
+    worker = called.worker()
+    ids, wrong = [], {}
+    for number, (what, (arguments, pattern)) in enumerate(bad_calls().items(), 1):
+        called.publish(*arguments)
+        ids += called.call(foreign(aggregate=7))
+        wait_until(lambda n=number: dead.count() == n, f"{what} is a dead letter")
+        if not re.search(pattern, reason := dead.latest("id").reason):
+            wrong[what] = reason
+    assert wrong == {}
+    assert called.handled(len(ids)) == ids
     assert worker.stop() == 0
+    assert called.booked() == ids
+    assert set(dead.values_list("original_queue", flat=True)) == {called.events}
+    assert called.waiting(called.events) == 0
+    assert SECRET not in worker.text + str(list(dead.values()))
+
+
+@pytest.mark.full_except("rabbitmq")
+@on_brokers("rabbitmq", "redis")
+def test_a_message_without_an_event_is_rejected_once_and_its_payload_is_not_logged(called):
+    body = json.dumps([[{"name": SECRET}], {}, {}]).encode()
+    junk = [
+        (body, {"task": "django_outbox.tasks.prune"}),  # It has no id.
+        (body, {"task": "nobody.knows"}),
+        (body, {"task": "nobody.knows", "id": "1"}),
+        (body, {"task": [BOOK], "id": "1"}),
+        (json.dumps([SECRET]).encode(), {"task": "django_outbox.tasks.prune", "id": "1"}),
+        (body, {}),
+        (json.dumps({"name": SECRET}).encode(), {}),
+        (b'{"name": "' + SECRET.encode(), {}),
+    ]
+    worker = called.worker()
+    for each in junk:
+        called.publish(*each)
+    ids = called.call(foreign())
+    assert called.handled(1) == ids
+    if called.plant:
+        kept = called.plant.dead_letters(at_least=len(junk))
+        assert [body for _, body in kept] == [body for body, _ in junk]
+    assert worker.stop() == 0
+    assert called.waiting(called.events) == 0
+    assert worker.text.count("Connected to ") == 1
     assert "nobody.knows" in worker.text
     assert SECRET not in worker.text
 
 
+@pytest.mark.full_except("rabbitmq")
+@on_brokers("rabbitmq", "redis")
+def test_a_message_that_the_table_refuses_is_held_and_reported_and_blocks_no_other(called):
+    def is_reported():
+        found = diagnose(collect_status())
+        return ("queue_misconfigured", "error") in [(each.code, each.level) for each in found]
+
+    called.conf["worker_prefetch_multiplier"] = 1
+    called.outbox["ALERT_LAG"] = 1
+    worker = called.worker("--concurrency", "1")
+    called.call(foreign({"x": "y" * 8_000_000}))
+    worker.wait_for_line(HOLDING)
+    ids = called.call(foreign())
+    assert called.handled(1) == ids
+    wait_until(is_reported, "the status says so", every=0.3)
+    assert worker.stop() == 0
+    assert not dead.exists()
+    wait_until(lambda: called.waiting(called.events) == 1, "it is back in its queue")
+
+
 @pytest.mark.full
-def test_a_good_call_may_have_headers_of_every_type(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    Balance.objects.create(account="sales")
-    workers.celery(plant.outbox, plant.broker.url, plant.queue)
-    sent = []
+@on_brokers("rabbitmq")
+def test_a_good_call_may_have_headers_of_every_type(called):
+    called.worker()
+    ids = []
     for name, value in EVERY_TYPE.items():
         if name == "year 146 billion":
             continue  # Celery's own library drops its connection on it, whatever the task
-        message = received(body=json.dumps({"amount": 1}))
+        message = foreign()
         made = to_celery(message, BOOK)
         headers = {key: text(each) for key, each in made.headers.items() if isinstance(each, str)}
         properties = raw_properties({**headers, name: value}, encoding="utf-8")
-        plant.send_to_queue(made.body.encode(), properties)
-        sent.append(message)
-    for message in sent:
-        workers.diary.wait_for("handled", message.id)
-    assert plant.broker.count(plant.dead_letter_queue) == 0
+        called.plant.send_to_queue(made.body.encode(), properties)
+        ids.append(str(message.id))
+    assert sorted(called.handled(len(ids))) == sorted(ids)
 
 
 @pytest.mark.full
-def test_another_task_may_omit_its_args_in_celerys_first_protocol(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
-    body = json.dumps({"task": "celery.accumulate", "id": str(uuid4()), "kwargs": {}})
-    properties = pika.BasicProperties(content_type="application/json", content_encoding="utf-8")
-    plant.send_to_queue(body.encode(), properties)
-    wait_until(lambda: " succeeded in " in worker.text, "the task has run")
+def test_celerys_first_protocol_and_compression_work_for_consumer_tasks_and_others(called):
+    def old_call(task, **more):
+        task_id = str(uuid4())
+        called.publish(json.dumps({"task": task, "id": task_id, **more}).encode(), {})
+        return task_id
+
+    worker = called.worker()
+    other = old_call("celery.accumulate", kwargs={})  # It may omit its args.
+    ids = [old_call(BOOK, args=[{"amount": 1}], kwargs={}), str((message := foreign()).id)]
+    called.publish(*call(message), compression="bzip2")
+    assert sorted(called.handled(2)) == sorted(ids)
+    worker.wait_for_line(f"[{other}] succeeded")

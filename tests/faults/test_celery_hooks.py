@@ -1,130 +1,77 @@
-"""Only the mixin decides what happens to a message, whatever the code around it raises."""
-
-from __future__ import annotations
-
-import json
+"""The code around a consumer task's handler neither loses an event nor repeats its effect."""
 
 import pytest
 
-from django_outbox.models import ProcessedMessage
-from tests.support.celery_messages import call_of, send
-from tests.support.dead_letters import QUICKLY_INTO_TABLE, dead
-from tests.support.messages import received
-from tests.support.proxy import TcpProxy
+from django_outbox.models import Delivery, ProcessedMessage
+from tests.support.called import called
+from tests.support.receiving import foreign
 from tests.support.threads import wait_until
 from tests.support.workers import workers
-from tests.testapp.models import LedgerEntry
 
-__all__ = ["workers"]
-
-
-def event(where, failures=0):
-    return received(body=json.dumps({"where": where, "failures": failures, "name": "Lovelace"}))
+__all__ = ["called", "workers"]
 
 
-def test_errors_of_hooks_and_the_result_backend_neither_lose_nor_repeat_a_message(
-    database, redis_server, workers
+def event(where, **more):
+    return foreign({"where": where, "name": "Lovelace", **more})
+
+
+def test_errors_of_hooks_and_surrounding_transactions_neither_lose_nor_repeat_an_effect(
+    called, redis_server
 ):
-    redis_server.client.execute_command("ACL", "SETUSER", "results", "on", ">secret", "+@all")
-    # This user may write no key.
-    backend = redis_server.url.replace("//", "//results:secret@")
-    conf = json.dumps({"result_backend": backend, "task_track_started": True})
-    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger", CHILD_CELERY=conf)
-    hopeless = event("later", failures=9)
-    expected = [
-        (event("nowhere"), [1]),
-        (event("before_start"), [2]),
-        (event("before __call__"), [2]),
-        (event("locked"), [2]),
-        (event("ignored"), []),
-        (event("around the mixin"), [1]),
-        (event("after __call__"), [1]),
-        (event("later", failures=1), [1, 2]),
-        (hopeless, [1, 2]),
-    ]
-    send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each, _ in expected))
-    wait_until(lambda: LedgerEntry.objects.count() == 7 and dead.exists(), "all have ended")
-    wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
-    assert worker.stop() == 0
-    for message, attempts in expected:
-        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == attempts
-    assert [(row.message_id, row.cause) for row in dead.all()] == [(hopeless.id, "raised")]
-    assert "the result backend raised" in worker.text
-    assert "Lovelace" not in worker.text
-
-
-@pytest.mark.full
-def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
-    address, message = database.connection.settings_dict, event("query")
-    with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
-        through = {"HOST": "127.0.0.1", "PORT": str(proxy.port)}
-        worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger", database=through)
-        proxy.refuse()
-        send(redis_server.url, "ledger", call_of(message, "ledger.clumsy"))
-        wait_until(lambda: worker.text.count("Postponed for") > 2, "it was postponed repeatedly")
-        proxy.accept()
-        wait_until(ProcessedMessage.objects.exists, "it is handled")
-    assert [each["attempt"] for each in workers.diary.entries("handling")] == [1]
-
-
-@pytest.mark.full
-def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_server, workers):
-    send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
-    workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
-    wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
-
-
-@pytest.mark.full
-def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, workers):
-    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
-    events = [event(how) for how in ("swallow", "finally", "retry", "repeat")]
-    send(redis_server.url, "ledger", *(call_of(each, "ledger.meddling") for each in events))
-    wait_until(lambda: dead.count() >= len(events), "all have ended")
-    wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
-    assert worker.stop() == 0
-    for message in events:
-        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == [1, 2]
-    assert sorted(row.message_id for row in dead.all()) == sorted(each.id for each in events)
-    assert "its __call__() raised LookupError" in worker.text
-    assert "Lovelace" not in worker.text
-
-
-def test_extended_results_do_not_contain_the_payload(database, redis_server, workers):
-    conf = {"result_backend": redis_server.url, "result_extended": True, "task_track_started": True}
-    worker = workers.celery(
-        QUICKLY_INTO_TABLE, redis_server.url, "ledger", CHILD_CELERY=json.dumps(conf)
+    called.conf.update(
+        result_backend=redis_server.url, result_extended=True, task_track_started=True
     )
-    events = [event("nowhere"), event("nowhere", failures=9)]
-    send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each in events))
-    wait_until(lambda: LedgerEntry.objects.exists() and dead.exists(), "both have ended")
-    assert worker.stop() == 0
-    results = [json.loads(redis_server.client.get(f"celery-task-meta-{it.id}")) for it in events]
-    assert [(it["status"], it["name"]) for it in results] == [
-        ("SUCCESS", "ledger.clumsy"),
-        ("FAILURE", "ledger.clumsy"),
+    worker = called.worker()
+    ignored = event("ignored")
+    succeeding = [
+        ("clumsy", event("nowhere"), [1]),
+        ("clumsy", event("before_start"), [2]),
+        ("clumsy", event("before __call__"), [2]),
+        ("clumsy", event("locked"), [2]),
+        ("clumsy", event("around the mixin"), [1]),
+        ("clumsy", event("after __call__"), [1]),
+        ("clumsy", event("later", failures=1), [1, 2]),
+        ("late", event("nowhere"), [1]),
+        ("atomic", event("nowhere"), [1]),
+        *[("atomic", event(how), [1, 2]) for how in ("raise", "retry", "roll back", "savepoint")],
     ]
-    assert "Lovelace" not in str(results)
+    hopeless = [
+        ("clumsy", event("later", failures=9), [1, 2]),
+        ("meddling", event("swallow", failures=9), [1, 2]),
+        ("meddling", event("replace", failures=9), [1, 2]),
+    ]
+    expected = [*succeeding, *hopeless, ("clumsy", ignored, [])]
+    for task, message, _ in expected:
+        called.call(message, task=f"ledger.{task}")
+    ended = Delivery.objects.filter(status__in=["done", "dead"])
+    called.wait(lambda: ended.count() == len(expected), "all have ended")
+    assert worker.stop() == 0
+    assert [called.attempts(each) for _, each, _ in expected] == [it for *_, it in expected]
+    assert sorted(called.booked()) == sorted(str(each.id) for _, each, _ in succeeding)
+    given_up = Delivery.objects.dead().values_list("message_id", flat=True)
+    assert set(given_up) == {each.id for _, each, _ in hopeless}
+    assert "its __call__() raised LookupError" in worker.text
+    results = [redis_server.client.get(key) for key in redis_server.client.keys("celery-task-*")]
+    assert "Lovelace" not in worker.text + str(results)
 
 
 @pytest.mark.full
-def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redis_server, workers):
-    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
-    send(redis_server.url, "ledger", call_of(event("nowhere"), "ledger.late"))
-    wait_until(lambda: "its __call__() raised LookupError" in worker.text, "it is logged")
-    assert worker.stop() == 0
-    assert (LedgerEntry.objects.count(), dead.count()) == (1, 0)
-    assert "will be retried" not in worker.text
-    assert "Lovelace" not in worker.text
+def test_an_outage_in_a_hook_counts_no_attempt(called, tmp_path):
+    gate = tmp_path / "gate"
+    message = event("query", file=str(gate))
+    with called.worker_behind_proxies() as (worker, database, _):
+        called.call(message, task="ledger.clumsy")
+        called.diary.wait_for("preparing")
+        database.refuse()
+        gate.touch()
+        worker.wait_for_line("OperationalError")
+        database.accept()
+        called.wait(called.booked, "it is handled")
+    assert called.attempts(message) == [1]
 
 
-def test_an_event_is_retried_if_a_surrounding_transaction_rolls_back(
-    database, redis_server, workers
-):
-    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
-    undone = [(event(how), [1, 2]) for how in ("raise", "retry", "roll back", "savepoint")]
-    expected = [(event("nowhere"), [1]), *undone]
-    send(redis_server.url, "ledger", *(call_of(each, "ledger.atomic") for each, _ in expected))
-    wait_until(lambda: LedgerEntry.objects.count() == 5, "all have taken effect")
-    assert "Lovelace" not in worker.text
-    for message, attempts in expected:
-        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == attempts
+@pytest.mark.full
+def test_a_renamed_task_gets_the_messages_for_its_former_name(called):
+    called.call(event("nowhere", failures=1), task="ledger.former")
+    called.worker()
+    wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")

@@ -1,0 +1,7 @@
+"""A Celery app without tasks, which does not set Django up itself."""
+
+import os
+
+from celery import Celery
+
+app = Celery("bare", broker=os.environ["CHILD_BROKER"])
