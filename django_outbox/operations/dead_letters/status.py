@@ -28,9 +28,9 @@ class StoredLettersStatus(StatusExtension):
         """Return a copy of the statistics whose dead-letter counts include those stored in the
         database.
         """
-        from django_outbox.operations.dead_letters.queues import keeps_in_table
+        from django_outbox.operations.dead_letters.queues import uses_table
 
-        if not stats.dead_letters and not keeps_in_table():
+        if not stats.dead_letters and not uses_table():
             return stats  # The project has no dead-letter queue.
         from django_outbox.operations.dead_letters.queues import IN_TABLE
         from django_outbox.operations.dead_letters.table import DeadLetterTable

@@ -50,8 +50,8 @@ class CeleryDeadLetters:
     """The ``DeadLetterStore`` and ``MovableStore`` for these dead letters, of which no broker has any."""
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the dead-letter queues of the named queues."""
-        return tuple(map(dead_letter_queue_of, names))
+        """Return the dead-letter queues of the named queues, which may be dead-letter queues themselves."""
+        return tuple(dead_letter_queue_of(name.removesuffix(".dead")) for name in names)
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         return dict.fromkeys(queues, 0)
