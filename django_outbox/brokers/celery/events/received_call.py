@@ -101,6 +101,8 @@ class ReceivedCall:
 
     def without_times(self) -> Self:
         """Return the message without its ``eta`` and ``expires``, because an operator has requeued it."""
+        if self._is_plain_event:
+            return self
         headers = {**self.headers, "eta": None, "expires": None}
         return replace(self, properties=self.properties._replace(headers=headers))
 
