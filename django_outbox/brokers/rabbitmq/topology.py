@@ -548,12 +548,9 @@ def _declare_queue(
     as_classic = topology.items_of(replace(queue, kind="classic"), has_buckets=has_buckets)
     for item, classic in zip(items, as_classic, strict=True):
         finding = _find(item, broker, dry_run=dry_run)
-        if (
-            finding.state is State.CONFLICT
-            and queue.keeps_type
-            and "x-queue-type" in finding.reason
-        ):
-            finding = _find(classic, broker, dry_run=dry_run)
+        if finding.state is State.CONFLICT and queue.keeps_type:
+            other = _find(classic, broker, dry_run=dry_run)
+            finding = finding if other.is_bad else other
         yield finding
         source = item.source if isinstance(item, Binding) else item.name
         if has_buckets and finding.is_bad and source.startswith(entrance.name):
