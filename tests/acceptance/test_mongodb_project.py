@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
+from tests.support.plants import Plant
+from tests.support.receiving import foreign
+from tests.support.service_pair import CELERY_APP
 from tests.support.small_project import SmallProject
+from tests.support.threads import wait_until
 
 SETTINGS = """
 import os
@@ -135,6 +141,31 @@ del shown["key"]
 client.post(messages + "act/replay/", shown)
 assert OutboxMessage.objects.get(pk=late.pk).status == "pending"
 """
+CELERY_SETTINGS = """
+import json
+
+DATABASES["default"]["NAME"] = os.environ["DATABASE_NAME"]
+INSTALLED_APPS = ["django_outbox", "django_outbox.mongodb", "shop"]
+MIGRATION_MODULES = {}
+CELERY_BROKER_URL = os.environ["BROKER"]
+OUTBOX = json.loads(os.environ["OUTBOX"])
+"""
+TASKS = """
+from celery import shared_task
+from django_outbox.contrib.celery import ConsumerTask
+from shop.models import Bill
+
+@shared_task(base=ConsumerTask, bind=True, name="billing.bill", topics=["order.*"])
+def bill(self, message):
+    Bill.objects.create(number=message.payload["number"])
+    if message.payload["number"] == 2 and not self.request.retries:
+        raise self.retry(countdown=0)
+"""
+BILLS = """
+from shop.models import Bill
+
+print("bills:", sorted(bill.number for bill in Bill.objects.all()))
+"""
 
 
 @pytest.mark.full
@@ -154,3 +185,40 @@ def test_a_project_in_mongodb_sends_consumes_and_shows_its_events(
         project.write(path, text)
     project.run("$ makemigrations admin auth contenttypes shop")
     project.run("$ migrate", WORK)
+
+
+def test_outbox_consume_runs_a_consumer_task_on_the_calls_that_wait_in_its_queue(
+    mongodb: Any, rabbitmq: Any, tmp_path: Path, request: Any
+) -> None:
+    plant = Plant(rabbitmq, TYPE="classic")
+    plant.settings["QUEUES"][plant.queue] = {
+        "TYPE": "classic",
+        "RETRY_DELAYS": [1],
+        "CONSUMERS": ["billing.bill"],
+    }
+    request.addfinalizer(plant.remove)
+    project = SmallProject(tmp_path, mongodb["HOST"])
+    project.write("settings.py", SETTINGS + CELERY_SETTINGS)
+    project.write("urls.py", "urlpatterns = []")
+    project.write("shop/models.py", MODELS)
+    project.write("shop/celery.py", CELERY_APP)
+    project.write("shop/tasks.py", TASKS)
+    project.env |= {"DATABASE_NAME": uuid4().hex, "BROKER": rabbitmq.url}
+    outbox = {**plant.outbox, "SOURCE": "/shop", "CELERY": {"APP": "shop.celery:app"}}
+    receiving = outbox | {"CELERY": outbox["CELERY"] | {"RECEIVE_FROM": [plant.queue]}}
+    project.env["OUTBOX"] = json.dumps(receiving)
+    refusal = project.run("$ check", fails=True)
+    assert "django_outbox.E362" in refusal
+    assert "outbox_consume --queue" in refusal
+
+    project.env["OUTBOX"] = json.dumps(outbox)
+    first, retried, plain = (foreign({"number": number}) for number in (1, 2, 3))
+    for message in (first, first, retried):
+        plant.call(message, "billing.bill")
+    plant.publish(plain)
+    consume = f"$ outbox_consume --queue {plant.queue} --once"
+    project.run("$ makemigrations shop", "$ migrate", consume)
+    wait_until(lambda: not rabbitmq.count(f"{plant.queue}.retry.1s"), "the retry is due")
+    assert "bills: [1, 2, 3]" in project.run(consume, BILLS)
+    assert plant.is_empty()
+    assert rabbitmq.count(plant.dead_letter_queue) == 0

@@ -18,13 +18,14 @@ from django.db import transaction
 
 from django_outbox import Event, enqueue_many
 from django_outbox.databases import Database
-from django_outbox.models import OutboxMessage, ProcessedMessage, Status
-from tests.support.plants import Plant, plant
+from django_outbox.models import OutboxMessage, ProcessedMessage, Status, StoredDeadLetter
+from tests.support.called import called_project
+from tests.support.plants import Plant
 from tests.support.threads import Worker, wait_until
 from tests.support.workers import Process, Workers, workers
 from tests.testapp.models import Balance, Invoice, LedgerEntry
 
-__all__ = ["plant", "workers"]
+__all__ = ["workers"]
 
 #: Amounts that differ from each other, so that a sum that is right by accident is unlikely.
 AMOUNT = 1_000_003
@@ -53,6 +54,13 @@ def issue(numbers: range) -> list[OutboxMessage]:
     return enqueue_many(Event("invoice.issued", {"amount": AMOUNT + n}) for n in numbers)
 
 
+@pytest.fixture
+def called(request: Any, database: Database, workers: Workers) -> Iterator[Any]:
+    """The Celery project, of which ``outbox_consume`` needs only the queue."""
+    with called_project(request, "quorum") as made:
+        yield made
+
+
 def outbox_of(plant: Plant, transport: str) -> dict[str, Any]:
     """Settings of everybody; leases are short, so that the rows of a killed relay come back soon."""
     publisher = plant.outbox["PUBLISHERS"]["default"]
@@ -68,11 +76,14 @@ def outbox_of(plant: Plant, transport: str) -> dict[str, Any]:
     return {**plant.outbox, **others, "PUBLISHERS": {"default": publisher}}
 
 
-def start(workers: Workers, plant: Plant, transport: str) -> list[Process]:
+def start(workers: Workers, called: Any, transport: str) -> list[Process]:
+    plant = called.plant
     outbox = outbox_of(plant, transport)
     started = [workers.outbox_relay(outbox) for _ in range(2)]
     if transport == "celery":
-        started += [workers.celery(outbox, plant.broker.url, plant.queue) for _ in range(2)]
+        # Without beat, only a quick search finds the deliveries of a killed worker.
+        called.outbox = outbox | {"CELERY": called.outbox["CELERY"] | {"TICK": 1}}
+        started += [called.worker() for _ in range(2)]
     else:
         started += [workers.outbox_consume(outbox, "--queue", plant.queue) for _ in range(2)]
     return started
@@ -134,16 +145,17 @@ def assert_exactly_once(plant: Plant, committed: dict[str, int]) -> None:
     assert LedgerEntry.objects.count() == Invoice.objects.count() == len(committed)
     assert Balance.objects.get().amount == sum(committed.values())
     assert plant.broker.count(plant.dead_letter_queue) == 0
+    assert not StoredDeadLetter.objects.exists()
 
 
 @pytest.mark.full_except("celery")
 @pytest.mark.parametrize("transport", ["celery", "outbox_consume"])
 def test_every_event_takes_effect_once_whoever_is_killed(
-    database: Database, plant: Plant, workers: Workers, transport: str
+    called: Any, workers: Workers, transport: str
 ) -> None:
     """Each of the four dies once while a message is on its way, and one more by chance."""
     Balance.objects.create(account="sales")
-    victims = start(workers, plant, transport)
+    victims = start(workers, called, transport)
     rng = random.Random(transport)
     turns = [*rng.sample(range(4), 4), rng.randrange(4)]
     committed: dict[str, int] = {}
@@ -159,7 +171,7 @@ def test_every_event_takes_effect_once_whoever_is_killed(
         "every event has taken effect",
         every=0.05,
     )
-    assert_exactly_once(plant, committed)
+    assert_exactly_once(called.plant, committed)
 
 
 def progress_beyond(count: int) -> Callable[[], bool]:
@@ -170,10 +182,10 @@ def progress_beyond(count: int) -> Callable[[], bool]:
 @pytest.mark.timeout(2_000)
 @pytest.mark.parametrize("transport", ["celery", "outbox_consume"])
 def test_every_event_takes_effect_once_though_somebody_is_killed_every_second(
-    database: Database, plant: Plant, workers: Workers, transport: str
+    called: Any, workers: Workers, transport: str
 ) -> None:
     Balance.objects.create(account="sales")
-    processes = start(workers, plant, transport)
+    processes = start(workers, called, transport)
     seed = random.randrange(10**9)
     print(f"seed {seed}")
     with killed_every_second(processes, random.Random(seed)) as victims:
@@ -188,4 +200,4 @@ def test_every_event_takes_effect_once_though_somebody_is_killed_every_second(
         lambda: not OutboxMessage.objects.exclude(status=Status.PUBLISHED).exists(),
         "every message is stamped",
     )
-    assert_exactly_once(plant, committed)
+    assert_exactly_once(called.plant, committed)

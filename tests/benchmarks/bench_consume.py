@@ -11,7 +11,7 @@ and the median of the ratios of neighbouring runs with their spread:
 
 - ``hand``: outbox_consume, one by one and in batches, over pika with an inbox by hand (consuming.py), which
   is written in three ways: ``get_or_create``, ``create`` that may fail, raw SQL
-- ``celery``: outbox_consume over a Celery worker with the mixin, each with one process that handles, and
+- ``celery``: outbox_consume over a Celery worker that first stores each call, each with one process that handles, and
   again with ``--processes`` of each (two outbox_consume over a worker with a pool of two)
 - ``batches``: batches of 100 with an effect in one statement over one by one, both by outbox_consume
 - ``--against``: outbox_consume over that of another checkout; with an empty ``--only``, nothing else
@@ -53,6 +53,7 @@ from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker
 from tests.support.workers import Workers
 from tests.testapp.models import Balance
+from tests.transports import queueapp
 from tests.transports.consumers import ACCOUNTS
 
 ROUND = 500
@@ -88,16 +89,20 @@ def outbox_consume(
 def celery(plant: Plant, processes: int) -> Iterator[None]:
     with tempfile.TemporaryDirectory() as folder, Workers(Path(folder)) as workers:
         workers.celery(
-            plant.outbox,
+            {**plant.outbox, "CELERY": {"APP": queueapp.PATH}},
             plant.broker.url,
-            plant.queue,
+            f"{plant.queue}.tasks",
+            *("-Q", f"{plant.queue},{plant.queue}.tasks"),
             *("--concurrency", str(processes), "--prefetch-multiplier", str(PREFETCH)),
             *("--loglevel", "WARNING", "--without-heartbeat"),
+            app=queueapp.PATH,
             ready="",
+            CHILD_EVENT_QUEUE=plant.queue,
             CHILD_LOG="ERROR",
-            CHILD_DB_REUSE_MAX="1000000",
+            CHILD_CONF='{"CELERY_DB_REUSE_MAX": 1000000}',
         )
         yield
+    plant.broker.remove(f"{plant.queue}.tasks", f"{plant.queue}.tasks")
 
 
 def by_hand(plant: Plant, inbox: str) -> Child:

@@ -20,4 +20,4 @@ if RUN.way == "outbox":
     if RUN.service == "sender":
         OUTBOX["CELERY"]["SEND_TO"] = {RUN.queue: ["order.*"]}
     else:
-        OUTBOX["CELERY"] |= {"RECEIVE_FROM": [RUN.queue], "DURABLE_INBOX": True}
+        OUTBOX["CELERY"]["RECEIVE_FROM"] = [RUN.queue]

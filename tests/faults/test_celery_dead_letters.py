@@ -30,6 +30,11 @@ def command(*arguments):
     return output.getvalue()
 
 
+def place_of(called):
+    """Return the name under which the rows are shown. On RabbitMQ, ``QUEUE.dead`` is the broker's own queue."""
+    return f"{'celery-on-amqp:' if called.plant else ''}{called.events}.dead"
+
+
 def dead_in_stats(queue):
     call_command("outbox_stats", "--json", stdout=(output := StringIO()))
     rows = json.loads(output.getvalue())["flow"]
@@ -64,12 +69,15 @@ def test_a_message_that_cannot_be_stored_blocks_its_aggregate_until_it_is_requeu
     assert "Lovelace" not in str(list(dead.values())) + worker.text
     assert all("parts" not in row.content for row in dead.all()), "the content is encrypted"
     client = browse("view", "requeue")
-    assert f"{queue}.dead&#x27; has 3 dead letters" in client.get(f"{LIST}dashboard/panel/").text
-    wait_until(lambda: dead_in_stats(queue) == [3], "the queue's row counts them", every=0.5)
+    assert (
+        f"{place_of(called)}&#x27; has 3 dead letters" in client.get(f"{LIST}dashboard/panel/").text
+    )
+    if not called.plant:
+        wait_until(lambda: dead_in_stats(queue) == [3], "the queue's row counts them", every=0.5)
     assert "&quot;Lovelace&quot;" in client.get(PAGE, {"id": by_admin[0]}).text
 
     form = {"action": "requeue", "_selected_action": by_admin[0], "reason": "fixed", "confirmed": 1}
-    assert client.post(f"{PAGE}?queue={queue}.dead", form, follow=True).status_code == 200
+    assert client.post(f"{PAGE}?queue={place_of(called)}", form, follow=True).status_code == 200
     called.wait(lambda: called.booked() == ids + by_admin, "the admin has requeued it")
     command("--discard", "--id", discarded[0], "--reason", "done by hand")
     ids += by_admin + discarded[1:]
@@ -186,7 +194,7 @@ def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(browse, call
     hinted = ["--id", str(message.id), "--task", tasks[0]]
     assert "Would discard 1 message" in command("--discard", "--dry-run", *hinted)
 
-    client, page = browse("view", "discard"), f"{PAGE}?queue={called.events}.dead"
+    client, page = browse("view", "discard"), f"{PAGE}?queue={place_of(called)}"
     for text in (client.get(f"{page}&id={message.id}").text, client.get(page).text):
         keys = re.findall(r'type="checkbox" name="_selected_action" value="(.*?)"', text)
         assert len(set(keys)) == 2

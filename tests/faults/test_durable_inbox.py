@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pika
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection
 from django.utils import timezone
 
@@ -141,23 +141,51 @@ def test_a_second_reader_waits_for_one_that_hangs_and_then_gets_its_messages_fir
 
 @pytest.mark.full
 @on_postgresql
-def test_a_reader_gives_way_to_a_direct_worker_and_other_workers_run_none(receiver):
+def test_a_reader_gives_way_to_another_consumer_and_other_workers_run_none(receiver):
     sender = receiver.sender
     elsewhere = receiver.worker("-Q", receiver.queue)
     reader = receiver.worker("-Q", sender.queue)
     reader.wait_for_line(READING)
-    receiver.outbox = receiver.outbox | {"CELERY": dict(receiver.outbox["CELERY"])}
-    del receiver.outbox["CELERY"]["DURABLE_INBOX"]
-    direct = receiver.worker("-Q", sender.queue)
+    channel = sender.broker.channel
+    tag = channel.basic_consume(sender.queue, lambda *delivery: None)
     reader.wait_for_line(STANDING_BY)
     ids = sender.send(foreign(), task="order")
-    assert receiver.handled(1) == ids
     assert not OutboxMessage.objects.exists()
-    direct.stop()
-    ids += sender.send(foreign(), task="order")
-    assert receiver.handled(2) == ids
-    assert OutboxMessage.objects.count() == 1
+    channel.basic_cancel(tag)  # pika returns what it has not passed on.
+    assert receiver.handled(1) == ids
     assert "the queue" not in elsewhere.text
+
+
+@on_postgresql
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "existing"])
+def test_a_new_queue_is_a_quorum_queue_and_an_existing_classic_one_stays(
+    receiver, outbox_settings, exists
+):
+    sender, ids = receiver.sender, []
+    if exists:
+        call_command("outbox_topology")
+        ids += sender.send(*events(2))
+    del receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["TYPE"]
+    receiver.outbox["CELERY"].pop("DURABLE_INBOX", None)
+    outbox_settings(TOPOLOGY=receiver.outbox["TOPOLOGY"], CELERY=receiver.outbox["CELERY"])
+    worker = receiver.worker()
+    worker.wait_for_line(READING)
+    ids += sender.send(*events(2))
+    assert receiver.handled(len(ids)) == ids
+    assert "outbox_topology" not in worker.text
+    try:
+        assert "queue_misconfigured" not in {each.code for each in diagnose(collect_status())}
+    finally:
+        close_monitors()
+    call_command("outbox_topology")
+
+    receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["TYPE"] = "classic" if exists else "quorum"
+    outbox_settings(TOPOLOGY=receiver.outbox["TOPOLOGY"])
+    call_command("outbox_topology")
+    receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["TYPE"] = "quorum" if exists else "classic"
+    outbox_settings(TOPOLOGY=receiver.outbox["TOPOLOGY"])
+    with pytest.raises(CommandError):
+        call_command("outbox_topology")
 
 
 @on_postgresql

@@ -1,4 +1,4 @@
-"""The durable inbox needs no wait queues, but a direct receiver of the same queue does."""
+"""The durable inbox needs no wait queues, but ``outbox_consume`` on the same queue does."""
 
 from io import StringIO
 
@@ -6,11 +6,11 @@ import pika
 import pytest
 from django.core.management import call_command
 
+from django_outbox.brokers.rabbitmq.topology import configured_connection, declare, topology
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.status import collect_status
 from tests.support.databases import on_postgresql
 from tests.support.receiving import Sender, foreign, receiver
-from tests.support.threads import wait_until
 from tests.support.workers import workers
 
 __all__ = ["receiver", "workers"]
@@ -47,7 +47,7 @@ def run(*arguments):
 @pytest.mark.parametrize(
     "receiver", ["classic", pytest.param("quorum", marks=pytest.mark.deep)], indirect=True
 )
-def test_only_a_direct_receiver_creates_wait_queues_and_the_inbox_drains_them(receiver):
+def test_the_inbox_creates_no_wait_queues_and_drains_those_of_an_earlier_release(receiver):
     sender = receiver.sender
     inbox = receiver.worker()
     inbox.wait_for_line(READING)
@@ -63,21 +63,14 @@ def test_only_a_direct_receiver_creates_wait_queues_and_the_inbox_drains_them(re
     assert existing_delays(sender) == []
     inbox.stop()
 
-    receiver.outbox["CELERY"] = receiver.outbox["CELERY"] | {"DURABLE_INBOX": False}
-    direct = receiver.worker("-Q", sender.queue)
+    list(declare(topology(), configured_connection()))
     assert existing_delays(sender) == DELAYS
-    sender.send(foreign(FAILS_ONCE), task="order")
-    receiver.handled(2)
-    sender.send(foreign({"do": "postpone", "seconds": 290}), task="order")
-    wait_until(lambda: sender.broker.count(f"{sender.queue}.retry.300s"), "the event waits")
-    direct.stop()
-
-    receiver.outbox["CELERY"]["DURABLE_INBOX"] = True
+    Sender(sender.broker, f"{sender.queue}.retry.300s").send(foreign(), task="order")
     receiver.worker().wait_for_line(READING)
     [retried] = Sender(sender.broker, f"{sender.queue}.retry.1s").send(foreign(), task="order")
-    assert receiver.handled(3)[-1] == retried
+    assert receiver.handled(2)[-1] == retried
     sender.broker.channel.queue_delete(f"{sender.queue}.retry.10s")
-    close_monitors()  # The move restarts this process too.
+    close_monitors()  # An upgrade restarts this process too.
     assert row_of(sender).retrying.number == 1
 
 
@@ -86,7 +79,7 @@ def test_outbox_consume_creates_the_wait_queues_that_outbox_topology_has_left_ou
     run("outbox_topology")
     [failing] = sender.send(foreign(FAILS_ONCE, topic="invoice.issued"))
     # This app can be imported while Django starts.
-    receiver.outbox["CELERY"] = receiver.outbox["CELERY"] | {"APP": "tests.transports.queueapp:app"}
+    receiver.outbox["CELERY"] = receiver.outbox["CELERY"] | {"APP": "tests.transports.bare_app:app"}
     receiver.program("django", "outbox_consume", "--queue", sender.queue, "--consumers", "ledger")
     assert receiver.handled(1) == [failing]
     assert existing_delays(sender) == DELAYS

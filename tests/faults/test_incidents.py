@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -15,7 +14,6 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from celery import Celery
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
@@ -44,6 +42,7 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
+from tests.support.called import BOOK, called_project
 from tests.support.history import recorded
 from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
@@ -70,11 +69,12 @@ deep = partial(pytest.param, marks=pytest.mark.deep)
 
 
 def everywhere(*transports: Any) -> Any:
-    """Run the test on these transports, or on all. Celery uses Redis unless the name says otherwise.
+    """Run the test on these transports, or on all that handle events in their own way.
 
-    With ``"woken"``, Celery's workers run the deliveries.
+    With ``"woken"``, Celery's workers run the deliveries. With ``"celery"``, they first store the events, which a
+    ``CeleryPublisher`` sends. Celery uses Redis unless the name says otherwise.
     """
-    chosen = transports or ("database", "rabbitmq", "kafka", "celery", "woken")
+    chosen = transports or ("database", "rabbitmq", "kafka", "woken")
     return pytest.mark.parametrize("stage", chosen, indirect=True)
 
 
@@ -115,9 +115,7 @@ class Stage:
 
 
 @pytest.fixture
-def stage(
-    request: Any, workers: Workers, outbox_settings: Any, monkeypatch: Any
-) -> Iterator[Stage]:
+def stage(request: Any, workers: Workers, outbox_settings: Any) -> Iterator[Stage]:
     transport = getattr(request, "param", "database")
     if transport == "woken":
         woken = request.getfixturevalue("woken")
@@ -130,23 +128,20 @@ def stage(
 
         yield Stage(transport, woken.outbox, worker, "ledger", wake=woken.tick)
         return
+    if transport.startswith("celery"):
+        yield from celery_stage(request, transport, outbox_settings)
+        return
     outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
     with ExitStack() as stack:
         if transport == "kafka":
             group = Group(request.getfixturevalue("kafka"), partitions=1)
             outbox, served = group.outbox, group.queue
-        elif transport.endswith("rabbitmq"):
+        elif transport == "rabbitmq":
             made = Plant(
                 request.getfixturevalue("rabbitmq"), TYPE="classic", BINDINGS=[ISSUED, SENT]
             )
             stack.callback(made.remove)
-            outbox, served, url = made.outbox, made.queue, made.broker.url
-            to_tasks = {"URL": url, "EXCHANGE": made.exchange}
-        elif transport == "celery":
-            url, served = request.getfixturevalue("redis_server").url, f"ledger.{uuid4().hex[:8]}"
-            app = Celery("project", broker=url, set_as_current=False)
-            monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
-            outbox, to_tasks = {}, {"APP": f"{__name__}:app", "QUEUE": served}
+            outbox, served = made.outbox, made.queue
         if transport != "database":
             arguments += ["--queue", served, "--prefetch", "2"]
         outbox = {**outbox, "CONSUMERS": RETRIES}
@@ -154,17 +149,26 @@ def stage(
         def consume(outbox: dict[str, Any], *more: str) -> Process:
             return workers.outbox_consume(outbox, *arguments, *more, **QUICKLY)
 
-        def celery(outbox: dict[str, Any], *more: str) -> Process:
-            return workers.celery(outbox, url, served, *more, CHILD_QUEUE_TYPE="classic", **QUICKLY)
+        outbox_settings(**outbox, ALERT_LAG=1)
+        yield Stage(transport, outbox, consume, served)
 
-        if transport.startswith("celery"):
-            backend = "django_outbox.publishers.celery.CeleryPublisher"
-            publisher = {"BACKEND": backend, "TASKS": {"#": "ledger.book"}, **to_tasks}
-            outbox_settings(**{**outbox, "PUBLISHERS": {"default": publisher}}, ALERT_LAG=1)
-            yield Stage(transport, outbox, celery, served, "ledger.book")
+
+def celery_stage(request: Any, transport: str, outbox_settings: Any) -> Iterator[Stage]:
+    broker = "rabbitmq" if transport.endswith("rabbitmq") else "redis"
+    with called_project(request, broker, BINDINGS=[ISSUED, SENT]) as called:
+        called.outbox["LEASE"] = 60
+        publisher = {"BACKEND": "django_outbox.publishers.celery.CeleryPublisher"}
+        if called.plant:
+            publisher |= {"URL": called.plant.broker.url, "EXCHANGE": called.plant.exchange}
         else:
-            outbox_settings(**outbox, ALERT_LAG=1)
-            yield Stage(transport, outbox, consume, served)
+            publisher |= {"APP": called.outbox["CELERY"]["APP"], "QUEUE": called.events}
+        called.outbox["PUBLISHERS"] = {"default": {**publisher, "TASKS": {"#": BOOK}}}
+        outbox_settings(PUBLISHERS=called.outbox["PUBLISHERS"], LEASE=60)
+
+        def worker(outbox: dict[str, Any], *more: str) -> Process:
+            return called.worker(*more, **QUICKLY)
+
+        yield Stage(transport, called.outbox, worker, called.events, BOOK)
 
 
 def problems() -> list[str]:
@@ -177,12 +181,12 @@ def states() -> list[str]:
     return [each.state for each in collect_status().consumers]
 
 
-def diagnosed(code: str, level: str = "") -> Diagnosis:
+def diagnosed(code: str, level: str = "", subject: str = "") -> Diagnosis:
     """Wait for the problem, and return it."""
     found: list[Diagnosis] = []
 
     def is_found() -> bool:
-        now = diagnose(collect_status())
+        now = [each for each in diagnose(collect_status()) if subject in ("", each.subject)]
         found.extend(each for each in now if each.code == code and level in ("", each.level))
         return bool(found)
 
@@ -217,7 +221,7 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
 
 
 @pytest.mark.full_except("woken")
-@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
+@everywhere("database", "rabbitmq", deep("kafka"), "woken")
 def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process, released = stage.running("--concurrency", "2"), workers.folder / "released"
@@ -232,11 +236,7 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
 
     for _ in range(4):
         stage.send({}, aggregate=INVOICE)
-    if stage.transport == "celery":  # Its other process takes them all.
-        workers.diary.wait_for("handled", times=4)
-        assert diagnosed("handler_hangs").level == "warning"
-    else:
-        assert diagnosed("handler_hangs", "error").message == hanging
+    assert diagnosed("handler_hangs", "error").message == hanging
 
     released.touch()
     workers.diary.wait_for("handled", times=5)
@@ -244,8 +244,8 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
 
 
 @pytest.mark.full
-@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
-def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monkeypatch):
+@everywhere("database", "rabbitmq", deep("kafka"), "woken")
+def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process = stage.running()
     postponed = stage.send({"do": "postpone", "seconds": 0.5}, aggregate=INVOICE)
@@ -259,9 +259,6 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings, monke
         stage.send({}, aggregate=INVOICE)
         assert diagnosed("consumer_blocked", "error").message == postponed
 
-    if stage.transport == "celery":
-        # The report expires after 30 seconds, but stop() allows a Celery worker 150.
-        monkeypatch.setattr("django_outbox.operations.monitoring.reported.REDELIVERY_GRACE", 180)
     assert process.stop() == 0
     assert diagnosed("postponed").message == postponed
 
@@ -274,10 +271,9 @@ def test_a_poison_message_dies_and_only_a_second_one_makes_its_consumer_failing(
     wait_until(
         lambda: ConsumerProcess.objects.get().failed == 3, "every attempt is counted", every=0.1
     )
-    if stage.transport != "celery":  # Redis has no dead-letter queue.
-        diagnosed("dead_letters", "error")
-        assert "consumer_failing" not in problems()
-        stage.send({"do": "raise", "name": "Jeannette Doe"})
+    diagnosed("dead_letters", "error")
+    assert "consumer_failing" not in problems()
+    stage.send({"do": "raise", "name": "Jeannette Doe"})
     failing = diagnosed("consumer_failing", "error")
     assert failing.subject == stage.consumer
     assert "ValueError" in failing.details
@@ -314,15 +310,14 @@ def test_a_poison_message_kills_its_worker(stage: Stage):
 
 
 @pytest.mark.full_except("database")
-@everywhere()
+@everywhere("database", "rabbitmq", "kafka", "celery", "woken")
 def test_no_worker_is_left(stage: Stage):
     process = stage.running()
     process.close()
     let_silence_pass(ConsumerProcess, CONSUMER_SILENCE)
     assert states() == ["killed"]
     stage.send({})
-    found = diagnosed("no_consumer", "error")
-    assert found.subject == stage.served
+    found = diagnosed("no_consumer", "error", stage.served)
     assert f":{process.pid} " in found.details
     assert stage.row().backlog.number == 1
     assert_told_everywhere("no_consumer")
@@ -419,7 +414,7 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
 
 
 @pytest.mark.full
-@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
+@everywhere("database", "rabbitmq", deep("kafka"), "woken")
 def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage: Stage):
     process = stage.running()
     stage.send({}, {}, {"do": "raise"})

@@ -34,7 +34,6 @@ OUTBOX = {
     "TOPOLOGY": {"EXCHANGE": QUEUE, "QUEUES": {QUEUE: {"TYPE": "classic"}}},
     "MAX_MESSAGE_BYTES": 10_000,
 }
-OUTBOX["CELERY"]["DURABLE_INBOX"] = env("RELEASE") != "direct"
 """
 MODELS = """
 from django.db import models
@@ -46,13 +45,11 @@ class Entry(models.Model):
 TASKS = """
 import os
 from celery import shared_task
+from django_outbox.celery_workers.events import missing
 from django_outbox.contrib.celery import ConsumerTask
 from shop.models import Entry
 
-if os.environ["RELEASE"] == "new":
-    from django_outbox.celery_workers.events import missing
-
-    missing.GRACE = float(os.environ["GRACE"])
+missing.GRACE = float(os.environ["GRACE"])
 
 @shared_task(base=ConsumerTask, name="ledger.book_invoice", topics=["invoice.*"])
 def book_invoice(message):
@@ -152,13 +149,7 @@ def pair(tmp_path, rabbitmq, django_db_blocker):
     with django_db_blocker.unblock(), ExitStack() as stack:
         billing = stack.enter_context(small_project(tmp_path / "billing", "sqlite", *apps))
         ledger = stack.enter_context(small_project(tmp_path / "ledger", "postgresql", *apps))
-        for end in (
-            "",
-            ".dead",
-            "-billing",
-            "-ledger",
-            *(f".retry.{n}s" for n in (1, 10, 60, 300)),
-        ):
+        for end in ("", ".dead", "-billing", "-ledger"):
             stack.callback(rabbitmq.remove, queue + end, queue + end)
         for project, settings in [(billing, SENDER_SETTINGS), (ledger, RECEIVER_SETTINGS)]:
             project.write("settings.py", SETTINGS + SHARED_SETTINGS + settings)
@@ -230,22 +221,8 @@ def test_a_database_that_goes_back_under_a_running_reader_is_reported(pair):
     pair.cure(3)
 
 
-def test_dead_letters_and_the_events_of_a_direct_receiver_are_not_missed(pair):
+def test_dead_letters_are_not_missed(pair):
     pair.issue(size=20_000)
-    pair.issue_and_book()
-    assert not pair.has_gaps()
-
-    pair.stop_worker()
-    use(pair.ledger, "direct", ROOT)
-    direct = pair.start(pair.ledger, "direct worker", f"{WORKER} --pool=threads")
-    pair.issue(2)
-    pair.wait(lambda: pair.count("storeddeadletter") == 3, "it has refused the events")
-    assert pair.stop(direct) == 0
-    use(pair.ledger, "new", ROOT)
-    pair.start_worker()
-    pair.stop_worker()
-    pair.execute("DELETE FROM django_outbox_consumerprocess")  # As pruning does after a day.
-    pair.start_worker()
     pair.issue_and_book()
     assert not pair.has_gaps()
 
@@ -253,7 +230,7 @@ def test_dead_letters_and_the_events_of_a_direct_receiver_are_not_missed(pair):
     for _ in range(2):
         pair.channel.basic_reject(pair.channel.basic_get(pair.queue)[0].delivery_tag, requeue=False)
     pair.start_worker()
-    pair.wait(lambda: pair.count("storeddeadletter") == 5, "the dead letters are in the table")
+    pair.wait(lambda: pair.count("storeddeadletter") == 3, "the dead letters are in the table")
     pair.issue_and_book()
     pair.wait(lambda: not pair.has_gaps(), "the reader has decided")
     assert pair.alarms() == []

@@ -11,14 +11,15 @@ from django.utils import timezone
 
 from django_outbox.messages.amqp import from_amqp, safe_from_celery
 from django_outbox.models import OutboxMessage, Status, StoredDeadLetter
+from tests.support.called import called, on_brokers
 from tests.support.databases import on_postgresql
-from tests.support.receiving import foreign, receiver
+from tests.support.receiving import Sender, foreign, receiver
 from tests.support.threads import wait_until
 from tests.support.woken import project_of
 from tests.support.workers import workers
 from tests.transports import woken_app
 
-__all__ = ["receiver", "workers"]
+__all__ = ["called", "receiver", "workers"]
 
 
 @pytest.fixture
@@ -135,7 +136,10 @@ def test_a_replay_names_the_queue_and_sends_old_events_only_to_a_new_one(sender,
 
 @pytest.mark.full
 @on_postgresql
-def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(receiver):
+@on_brokers("rabbitmq")
+def test_a_queue_that_is_not_in_receive_from_keeps_each_event_as_a_dead_letter(
+    called, outbox_settings
+):
     events = [
         foreign(),
         foreign(headers={"task": "plain"}),
@@ -145,20 +149,14 @@ def test_a_receiver_without_the_durable_inbox_keeps_each_event_as_a_dead_letter(
         foreign({"task": "water the plants"}),
         foreign({"a": {"__type__": "unknown", "__value__": 1}}),
     ]
-    storing, sender = receiver.outbox, receiver.sender
-    celery = {key: storing["CELERY"][key] for key in ("APP", "RECEIVE_FROM")}
-    receiver.outbox = storing | {"CELERY": celery}
-    direct = receiver.worker("--pool", "solo", CHILD_NO_CONSUMERS="1")
-    ids = sender.send(*map(safe_from_celery, events))
+    worker = called.worker("--pool", "solo")
+    ids = Sender(called.plant.broker, called.events).send(*map(safe_from_celery, events))
     wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
-    assert all("DURABLE_INBOX" in each.reason for each in StoredDeadLetter.objects.all())
-    assert direct.stop() == 0
+    assert all("RECEIVE_FROM" in each.reason for each in StoredDeadLetter.objects.all())
+    assert worker.stop() == 0
 
-    receiver.outbox = storing
-    receiver.worker("--pool", "solo")
-    wait_until(lambda: StoredDeadLetter.objects.count() == len(ids), "all are in the table")
-    run("outbox_dead_letters", "--requeue", "--all")
-    assert sorted(receiver.handled(len(ids))) == sorted(ids)
+    outbox_settings(CELERY=called.outbox["CELERY"] | {"RECEIVE_FROM": [called.events]})
+    assert f"Requeued {len(ids)} messages" in run("outbox_dead_letters", "--requeue", "--all")
     stored = dict(OutboxMessage.objects.values_list("event_id", "headers"))
     assert stored == {each.event_id: each.headers for each in events}
 

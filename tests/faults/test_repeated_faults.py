@@ -12,15 +12,17 @@ from django.db.models.functions import Now
 
 from django_outbox import enqueue
 from django_outbox.databases import Database
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
+from tests.support.called import called
 from tests.support.messages import received
 from tests.support.plants import Plant, plant
 from tests.support.rabbitmq import Broker
+from tests.support.receiving import foreign
 from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import wait_until
 from tests.support.workers import Process, Workers, workers
 
-__all__ = ["plant", "workers"]
+__all__ = ["called", "plant", "workers"]
 
 COUNT = 40
 
@@ -76,13 +78,10 @@ def test_a_topic_without_a_queue_is_told_once_and_goes_out_once_it_has_one(
     assert len(lines(relay, "no queue")) < 10
 
 
-def test_a_broken_task_is_told_once_by_each_process_and_counted(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
-    for _ in range(COUNT):
-        plant.call(broken(), "ledger.book")
-    plant.wait_for_dead(COUNT)
+def test_a_broken_task_is_told_once_by_each_process_and_counted(called: Any) -> None:
+    worker = called.worker()
+    called.call(*(foreign({"do": "raise", "name": "Ada"}) for _ in range(COUNT)))
+    called.wait(lambda: Delivery.objects.dead().count() == COUNT, "all are dead letters")
     worker.stop()
     # Two processes, and two handlers for each record.
     assert len(lines(worker, "in misbehave")) <= 4

@@ -113,8 +113,8 @@ class Deployment:
             if options.webhooks:
                 self._add(["sender"], ["django", "outbox_webhooks"])
         if options.celery:
-            self._add(["celery", "prefork"], [*worker, "-c2"])
-        if options.woken and options.beat:
+            self._add(["celery", "prefork"], [*worker, "-c2", "-Qwork,celery"])
+        if (options.woken or options.celery) and options.beat:
             self._add(["beat"], [*celery, "beat", f"--schedule={self.folder / 'beat'}"])
         if options.gevent:  # It starts more slowly than the others, and would miss the faults.
             log = self.folder / "celery-1.log"

@@ -48,6 +48,7 @@ class Options:
     partitions: int
     """The partitions of the queue ``ledger``. Without them, RabbitMQ does not keep the order."""
     celery: bool
+    """Whether a ``CeleryPublisher`` sends charges to a worker, which stores and handles them."""
     wakeup: str
     repeatable_read: bool
     """Whether MariaDB uses its own default isolation level instead of Django's."""

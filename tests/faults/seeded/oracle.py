@@ -193,6 +193,8 @@ class Oracle:
         dead = self._dead_letters()
         self._blame("dead_letter_missing", self._must_fail - dead)
         self._blame("dead_letter_unexpected", dead - self._must_fail)
+        unstored = self._query("SELECT message_id, reason FROM django_outbox_storeddeadletter")
+        self._blame("dead_letter_unexpected", unstored)
 
     def _check_outbox(self):
         rows = self._query_all(
@@ -260,8 +262,7 @@ class Oracle:
     def _check_stored(self):
         """Check that the receiver has stored every message, instead of leaving or dead-lettering it."""
         self._blame("left_in_queue", self._queues.waiting())
-        moved = self._query("SELECT message_id, reason FROM django_outbox_storeddeadletter")
-        self._blame("dead_letter_unexpected", [*moved, *(each.id for each in self._queues.dead)])
+        self._blame("dead_letter_unexpected", [each.id for each in self._queues.dead])
 
     def _check_counts(self):
         """Check that the reader has recorded the relays' numbers, and has neither a report nor a gap."""

@@ -1,7 +1,7 @@
 """The conformance suite on Celery's own loop. test_conformance_rabbitmq.py runs it in another process."""
 
 import json
-from datetime import timedelta
+import sys
 
 import pika
 import pytest
@@ -10,10 +10,12 @@ from celery.contrib.testing.worker import start_worker
 from celery.contrib.testing.worker import test_worker_started as worker_started
 from celery.signals import task_postrun
 from django.db import connections
-from kombu import Exchange, Queue
 
-from django_outbox.contrib.celery import ConsumerTask
-from tests.integration.transports.on_rabbitmq import OnRabbitMQ
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import ConsumerTask, add_consumer_queue, add_periodic_tasks
+from django_outbox.models import Delivery, StoredDeadLetter
+from django_outbox.testing import TransportConformance
+from tests.support.plants import Plant
 from tests.support.threads import PATIENCE, wait_until
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -30,19 +32,46 @@ def wake_often(worker, **kwargs):
     worker.timer.call_repeatedly(0.05, lambda: None)
 
 
-@pytest.fixture(autouse=True)
-def no_delay_queues(monkeypatch):
-    """Celery would declare 28 quorum queues at each start. Consumer tasks do not use them."""
-    step = "celery.worker.consumer.delayed_delivery.DelayedDelivery"
-    monkeypatch.setattr(f"{step}.include_if", lambda self, consumer: False)
-
-
-class TestCelery(OnRabbitMQ):
+class TestCelery(TransportConformance):
     """tests/faults/test_celery_consumers.py kills real workers for the cases that are skipped here."""
 
-    retry_delay = timedelta(seconds=1.2)
-    # A quorum queue would keep a refused dead letter itself, and retry it only after three minutes.
-    kind = "classic"
+    keeps_order = True
+    timeout = PATIENCE
+
+    @pytest.fixture(autouse=True)
+    def project(self, rabbitmq, settings, monkeypatch):
+        self.plant = Plant(rabbitmq, TYPE="classic")
+        default = f"{self.plant.queue}.tasks"
+        self.app = Celery(broker=rabbitmq.url, set_as_current=False, fixups=[])
+        self.app.conf.update(task_default_queue=default, worker_enable_remote_control=False)
+        monkeypatch.setattr(sys.modules[__name__], "app", self.app, raising=False)
+        settings.OUTBOX = {
+            "SOURCE": "/tests",
+            "TOPOLOGY": self.plant.settings,
+            "CELERY": {"APP": f"{__name__}:app"},
+        }
+        add_periodic_tasks(self.app)
+        add_consumer_queue(self.app, self.plant.queue)
+        with self.app, isolated_registry():
+            yield
+        self.plant.remove()
+        rabbitmq.remove(default, default)
+
+    def subscribe(self, consumer):
+        if consumer.batch:
+            pytest.skip("a consumer task has no batches")
+
+        def handle(message):
+            consumer.handler(message)
+
+        self.app.task(
+            handle,
+            base=ConsumerTask,
+            name="conformance",
+            consumer_name=consumer.name,
+            retry_schedule=consumer.retry,
+            shared=False,
+        )
 
     def publish(self, messages):
         for message in messages:
@@ -53,23 +82,11 @@ class TestCelery(OnRabbitMQ):
         properties = pika.BasicProperties("application/json", "utf-8", headers)
         self.plant.send_to_queue(json.dumps([[], {}, {}]).encode(), properties)
 
-    def consume(self, consumer, until):
-        def handle(message):
-            consumer.handler(message)
+    def dead_letters(self):
+        given_up = Delivery.objects.dead().values_list("message_id", "last_error")
+        unstored = StoredDeadLetter.objects.values_list("message_id", "reason")
+        return [(str(key), reason) for key, reason in (*given_up, *unstored)]
 
-        name, kind = self.plant.queue, {"x-queue-type": self.kind}
-        queue = Queue(name, Exchange(""), routing_key=name, no_declare=True, queue_arguments=kind)
-        with Celery(broker=self.plant.broker.url, set_as_current=False, fixups=[]) as app:
-            app.conf.update(
-                task_queues=[queue], task_default_queue=name, worker_enable_remote_control=False
-            )
-            app.task(
-                handle,
-                base=ConsumerTask,
-                name="conformance",
-                consumer_name=consumer.name,
-                retry_schedule=consumer.retry,
-                shared=False,
-            )
-            with start_worker(app, perform_ping_check=False, shutdown_timeout=PATIENCE):
-                wait_until(until, "the worker is done")
+    def consume(self, consumer, until):
+        with start_worker(self.app, perform_ping_check=False, shutdown_timeout=PATIENCE):
+            wait_until(until, "the worker is done")

@@ -1,4 +1,4 @@
-"""What the conformance suite needs to run on RabbitMQ, for the worker and for Celery."""
+"""What the conformance suite needs to run on RabbitMQ."""
 
 from contextlib import contextmanager
 

@@ -9,21 +9,18 @@ django.setup()
 
 from django_outbox.contrib.celery import (  # noqa: E402 - it needs Django
     ConsumerTask,
+    add_consumer_queue,
     add_periodic_tasks,
 )
 from tests.faults.seeded.shop.handling import handle  # noqa: E402 - it needs Django
 
 app = Celery("shop", broker=settings.BROKER)
+add_periodic_tasks(app)
 if settings.SHOP.woken:
-    add_periodic_tasks(app)
     app.conf.task_queues = [Queue(name, Exchange(name), name) for name in ("celery", "mail")]
     app.conf.imports = [f"{__package__}.durable_tasks", f"{__package__}.backlog_tasks"]
 else:
-    quorum = {"x-queue-type": "quorum"}
-    app.conf.task_default_queue = "work"
-    app.conf.task_queues = [
-        Queue("work", Exchange(""), routing_key="work", no_declare=True, queue_arguments=quorum)
-    ]
+    add_consumer_queue(app, "work")
 if settings.SHOP.results:
     app.conf.result_backend = settings.RESULT_BACKEND
     app.conf.task_track_started = True
@@ -53,8 +50,8 @@ if settings.SHOP.prefetch == "disabled":
     base=ConsumerTask,
     bind=True,
     name="shop.charge",
-    consumer_name="celery" * settings.SHOP.woken,
-    topics=["charge.*"],
+    consumer_name="celery",
+    topics=["charge.*"] if settings.SHOP.woken else [],
 )
 def charge(self, message):
     handle("celery", message)

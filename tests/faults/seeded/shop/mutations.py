@@ -53,7 +53,7 @@ def return_unstored():
         try:
             store(self)
         except DatabaseError:
-            subscription = self._unstored[0].amqp.subscription
+            subscription = self._unstored[0].received.subscription
             self._unstored.clear()
             subscription.call(lambda: subscription._channel.basic_nack(0, multiple=True))
             raise

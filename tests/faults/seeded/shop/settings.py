@@ -76,8 +76,10 @@ OUTBOX = {
     "CONSUMERS": {"MAX_ATTEMPTS": MAX_ATTEMPTS, "BACKOFF_BASE": 0.1, "BACKOFF_CAP": 0.3},
     "RETENTION": {"published": SHOP.retention},
 }
+if SHOP.woken or SHOP.celery:
+    OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app"}
 if SHOP.woken:
-    OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app", "DURABLE": ["#"]}
+    OUTBOX["CELERY"]["DURABLE"] = ["#"]
 if SHOP.scheduling:
     OUTBOX["CELERY"]["EXCLUDE"] = ["direct.#"]
 if SHOP.unruly:

@@ -15,7 +15,6 @@ OUTBOX["SOURCE"] = "/ledger"
 OUTBOX["CELERY"] = {
     "APP": f"{__package__}.celery:app",
     "RECEIVE_FROM": ["ledger"],
-    "DURABLE_INBOX": True,
     "TICK": 1,
 }
 _queue = {"TYPE": "quorum" if SHOP.quorum else "classic", "RETRY_DELAYS": [1]}
