@@ -13,6 +13,7 @@ from django.test import RequestFactory
 from django.utils import timezone
 
 from django_outbox.consumers.activity import ActivityReport
+from django_outbox.consumers.registry import is_registered
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.models import ConsumerProcess, Delivery, Destination, RelayProcess
@@ -28,7 +29,9 @@ def relay(database: Any) -> None:
 
 
 def deliver(name: str = "ledger", number: int = 1, **fields: Any) -> None:
-    destination, _ = Destination.objects.get_or_create(name=name)
+    # Without code or patterns, it would be taken for an unknown task that a Celery message has named.
+    defaults = {} if is_registered(name) else {"patterns": ["a.b"]}
+    destination, _ = Destination.objects.get_or_create(name=name, defaults=defaults)
     Delivery.objects.bulk_create(
         Delivery(destination=destination, message_id=uuid4(), topic="a.b", **fields)
         for _ in range(number)

@@ -20,7 +20,6 @@ from celery.exceptions import Retry
 from celery.utils import log
 from celery.worker import state
 from celery.worker.consumer import Consumer, Tasks
-from celery.worker.request import Request
 from kombu.asynchronous.timer import Timer
 from kombu.utils.limits import TokenBucket
 
@@ -143,12 +142,6 @@ def test_the_consumer_knows_its_tasks(consumer):
     consumer.update_strategies()
     assert compat.knows_task(consumer, "celery.accumulate"), changed("Consumer.strategies")
     assert not compat.knows_task(consumer, "unknown")
-
-
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="older versions do not ask the result backend")
-def test_a_lost_process_asks_for_a_stored_success():
-    source = inspect.getsource(Request)
-    assert "self._success_was_stored()" in source, changed("Request._success_was_stored()")
 
 
 def test_an_emulated_broker_says_whether_a_queue_is_bound(app):

@@ -128,7 +128,7 @@ def test_a_figure_opens_a_page_with_the_same_number(durable, browse, consumers):
     run("outbox_pause", "--task", "shop.held", "--reason", "upgrade")
     event, client = make("published"), browse("view")
     for name in range(consumers):
-        to = Destination.objects.create(kind="consumer", name=name)
+        to = Destination.objects.create(kind="consumer", name=name, patterns=["#"])
         Delivery.objects.create(destination=to, message_id=event.message_id)
     shown = client.get(f"{LIST}dashboard/").context
     [mail] = (each.step for each in shown["queues"] if each.step.name == "mail")

@@ -106,6 +106,7 @@ def test_a_queue_of_the_topology_keeps_what_is_rejected_unless_its_arguments_say
     options = {"BINDINGS": ["#"], "ARGUMENTS": {"x-dead-letter-exchange": ""}}
     outbox_settings(TOPOLOGY={"QUEUES": {"ledger": options}})
     (message,) = only("W025", deploy=True)
+    assert message.id == "django_outbox.W025"
     assert "gives the queue 'ledger' no dead-letter exchange" in message.msg
 
 

@@ -127,7 +127,6 @@ def test_a_failing_consumer_explains_the_dead_letters_of_its_queue(dead_cause, p
 def test_an_outage_does_not_explain_another_publisher_or_a_stopped_worker():
     relay(down=["invoices"])
     wait_for(*QUEUES)
-    Destination.objects.create(name="ledger", patterns=["a.b"])
     deliver(available_at=ago(9))
     assert {(each.code, each.subject) for each in causes()} == {
         ("broker_down", "invoices"),
