@@ -12,7 +12,6 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.messages import Message, event_identity
 from django_outbox.messages.amqp import to_amqp
-from tests.support.threads import wait_until
 from tests.support.woken import project_of
 from tests.transports import woken_app
 
@@ -61,9 +60,6 @@ class Sender:
 
     def consumers(self):
         return self.broker.channel.queue_declare(self.queue, passive=True).method.consumer_count
-
-    def wait_for_consumers(self, number):
-        wait_until(lambda: self.consumers() == number, f"{number} read the queue", every=0.1)
 
 
 @pytest.fixture
