@@ -297,10 +297,10 @@ def test_an_unwanted_message_is_a_dead_letter_whose_advice_stops_the_next(stage:
     assert "consumer_failing" not in problems()
 
 
-@everywhere(*map(deep, ["database", "rabbitmq", "kafka", "celery on rabbitmq"]))
+@everywhere(*map(deep, ["database", "rabbitmq", "kafka", "woken"]))
 def test_a_poison_message_kills_its_worker(stage: Stage):
     stage.outbox["CONSUMERS"] = {"BACKOFF_BASE": 4}
-    if stage.transport == "database":
+    if stage.transport in ("database", "woken"):
         stage.outbox |= {"LEASE": 6, "CONFIRM_TIMEOUT": 2}
     process = stage.running()
     poison = stage.send({"do": "die"})

@@ -17,10 +17,6 @@ from tests.support.threads import wait_until
 
 _DEAD_AT = (datetime.now(UTC) - timedelta(hours=1)).isoformat(timespec="seconds")
 IN_TABLE = {"DEAD_LETTERS_IN": "table"}
-#: ``OUTBOX`` for a consumer whose attempts run out quickly.
-QUICKLY_INTO_TABLE = {
-    "CONSUMERS": {"DEAD_LETTERS_IN": "table", "BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}
-}
 
 dead = StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
 
