@@ -61,8 +61,10 @@ class OutboxSettings:
     databases: tuple[str, ...] = ()
     source: str = ""
     publishers: Mapping[str, PublisherConfig] = field(
-        default_factory=lambda: {"default": PublisherConfig(LOCAL_PUBLISHER)}
+        default_factory=lambda: {"default": PublisherConfig(DATABASE_PUBLISHER)}
     )
+    relay_handles_deliveries: bool = False
+    """Whether relays run the consumers too, because the settings name no publisher or Celery app for them."""
     routes: Routes = field(default_factory=lambda: Routes((Route("#"),)))
     require_event_types: bool = False
     seal_responses: bool | None = None
@@ -554,12 +556,13 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
     added = _added | {route: each for derive in _derived for route, each in derive().items()}
     retry = _retry(reader, defaults.retry)
     celery = _celery(reader.section("CELERY", '{"APP": "shop.celery:app"}'))
-    if celery.app:
-        defaults = replace(defaults, publishers={"default": PublisherConfig(DATABASE_PUBLISHER)})
-    publishers = _publishers(reader) or dict(defaults.publishers)
+    publishers = _publishers(reader)
     routes = _routes(reader, defaults.routes)
-    if celery.app and "ROUTES" in reader.options and "default" in routes.publishers:
-        publishers.setdefault("default", defaults.publishers["default"])
+    is_routed = "ROUTES" in reader.options and "default" in routes.publishers
+    is_implied = "default" not in publishers and (is_routed or not publishers)
+    default = PublisherConfig(_default_backend(plain))
+    if is_implied:
+        publishers["default"] = default
     parsed = OutboxSettings(
         **plain,
         max_call_bytes=plain.get("max_message_bytes", defaults.max_call_bytes),
@@ -576,11 +579,27 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
         consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}'), celery),
         celery=celery,
         celery_app=celery.app or _loaded_app,
+        relay_handles_deliveries=is_implied
+        and default.backend == DATABASE_PUBLISHER
+        and not celery.app,
         mail=_mail(reader, retry),
     )
     reader.find_unknown()
     _find_contradictions(reader, parsed)
     return parsed if celery.durable is None else with_durable_route(parsed)
+
+
+def _default_backend(plain: Mapping[str, Any]) -> str:
+    """Return the backend of the publisher ``default``, if the settings omit it. MongoDB has no deliveries."""
+    aliases = plain.get("databases") or [plain.get("database") or "default"]
+    if django_settings.DATABASE_ROUTERS and not (plain.get("databases") or plain.get("database")):
+        # The routers cannot be asked before the models are loaded, but such an outbox needs this app.
+        has_app = any(
+            app.startswith("django_outbox.mongodb") for app in django_settings.INSTALLED_APPS
+        )
+        aliases = django_settings.DATABASES if has_app else aliases
+    engines = (django_settings.DATABASES.get(alias, {}).get("ENGINE", "") for alias in aliases)
+    return LOCAL_PUBLISHER if any("mongodb" in each for each in engines) else DATABASE_PUBLISHER
 
 
 def without_mail(settings: OutboxSettings) -> OutboxSettings:
@@ -625,7 +644,7 @@ def _publishers(reader: SettingsReader) -> dict[str, PublisherConfig]:
     if "PUBLISHERS" in reader.options and not reader.options["PUBLISHERS"]:
         reader.add(
             "OUTBOX['PUBLISHERS'] is empty.",
-            "Add a publisher, or omit this key to use the local publisher.",
+            "Add a publisher, or omit this key to use the database.",
         )
     configs: dict[str, PublisherConfig] = {}
     for alias in aliases.options:

@@ -49,7 +49,8 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     """Publish the messages that are due, including queued mail.
 
     With ``OUTBOX["CELERY"]["APP"]``, publish briefly, and wake the workers for all other due work.
-    A worker does that in its main process, without calling this function.
+    A worker does that in its main process, without calling this function. If the settings name
+    neither that app nor a default publisher, this function also runs the consumers.
 
     :param max_seconds: The longest time to keep claiming messages. After that, the task only waits
         for the messages that it is already publishing. It ends earlier if it has nothing left that
@@ -61,6 +62,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.operations.monitoring.measuring import measure
     from django_outbox.relay.creating import create_relay
     from django_outbox.relay.outcomes import Totals
+    from django_outbox.relay.runner import drain_with_consumers
     from django_outbox.runtime.visiting import in_each_listed
 
     global _measured_in
@@ -74,7 +76,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
 
     def drain(seconds: float) -> Totals:
         with recording(measure=measure, at_once=is_new_minute):
-            return create_relay(is_task=True).drain(seconds)
+            return drain_with_consumers(create_relay(is_task=True), seconds)
 
     totals = Totals()
     for of_outbox in in_each_listed("relay", drain, max_seconds):

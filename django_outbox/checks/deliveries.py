@@ -21,6 +21,7 @@ from django_outbox.deliveries.destinations import (
     unstored_patterns,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.foundation.startup.test_runs import is_running_tests
 from django_outbox.messages.routing import TASK_CONSUMER
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import DestinationKind
@@ -83,6 +84,27 @@ def check_limits(**kwargs: Any) -> Iterator[CheckMessage]:
     """Report each consumer and imported task whose limits do not apply to all its messages."""
     for name, patterns in _without_deliveries(lambda options: options.limits):
         yield limit_without_deliveries(name, patterns)
+
+
+def check_local_retries(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report each consumer whose options for retries the local publisher would ignore, except in tests."""
+    publishers = outbox_settings().publishers.values()
+    if all(each.backend != LOCAL_PUBLISHER for each in publishers):
+        return
+    from django_outbox.operations.receivers import is_local, routes_of
+
+    for consumer in () if registry_problems() or is_running_tests() else all_consumers():
+        ignored = []
+        if consumer.max_attempts not in (
+            None,
+            1,
+        ):  # A handler that may run only once is not retried.
+            ignored.append("max_attempts")
+        if consumer.retry is not None:
+            ignored.append("retry")
+        routes = [route for pattern in consumer.patterns for route in routes_of(pattern)]
+        if ignored and any(is_local(alias) for route in routes for alias in route.publishers):
+            yield retries_ignored(consumer.name, ignored)
 
 
 def _without_deliveries(
@@ -167,6 +189,17 @@ def local_among_several(pattern: str, alias: str) -> checks.Warning:
         " others. Its consumers run in the relay's thread, so a slow one delays all publishers.",
         hint="Use django_outbox.publishers.database.DatabasePublisher, and run outbox_consume.",
         id="django_outbox.W119",
+    )
+
+
+def retries_ignored(name: str, options: Sequence[str]) -> checks.Error:
+    hint = "Remove that, and set MAX_ATTEMPTS, BACKOFF_BASE and BACKOFF_CAP in OUTBOX instead."
+    if supports_deliveries():
+        hint = f"Route its topics to {DATABASE_PUBLISHER}, which is the default. Or r{hint[1:]}"
+    return checks.Error(
+        f"The consumer {name!r} has {' and '.join(options)}, which the local publisher ignores.",
+        hint=hint,
+        id="django_outbox.E224",
     )
 
 

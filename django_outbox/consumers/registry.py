@@ -422,12 +422,11 @@ def consumer(
         that this consumer has seen for the same aggregate. Requires the transactional mode.
     :param max_attempts: How many times a message is tried before it is dead-lettered, from 1 to
         32,000. The default is one more than the number of delays in ``retry``, or else
-        ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``. If the relay calls the consumer directly
-        (``LocalPublisher``), the relay's ``MAX_ATTEMPTS`` applies instead.
+        ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.
     :param retry: The delays between the attempts, as a list of seconds or ``timedelta`` objects of
         up to 30 days each. Each delay is extended by a random amount of up to 10%. If
         ``max_attempts`` allows more retries than the list has, the last delay repeats. The default
-        is the exponential backoff of ``OUTBOX["CONSUMERS"]``. ``LocalPublisher`` ignores this option.
+        is the exponential backoff of ``OUTBOX["CONSUMERS"]``.
     :param batch: If set, the function receives a list of up to this many messages, which are
         processed in one transaction. Requires the transactional mode. After a failure or a time limit,
         the batch is split until the message that caused it is found, and ``on_give_up`` gets only that

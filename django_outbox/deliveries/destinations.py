@@ -24,7 +24,9 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages.routing import (
     DURABLE_CONSUMER,
     EVENT_KINDS,
+    EVERY_TOPIC,
     Kind,
+    TopicSelection,
     covers,
     may_subscribe,
     overlap,
@@ -88,8 +90,11 @@ def has_deliveries(alias: str) -> bool:
     return uses_sql(connections[alias]) and has_table(Delivery, alias)
 
 
-def routed_consumers() -> list[Consumer]:
-    """Return the declared consumers that get deliveries, from the database publisher or the durable inbox."""
+def routed_consumers(topics: TopicSelection = EVERY_TOPIC) -> list[Consumer]:
+    """Return the declared consumers that get deliveries, from the database publisher or the durable inbox.
+
+    A consumer is left out if it handles none of the ``topics``.
+    """
     settings = outbox_settings()
     aliases = database_publishers()
     if not (aliases or settings.celery.receive_from):
@@ -101,7 +106,11 @@ def routed_consumers() -> list[Consumer]:
             return True
         return any(_is_selected(pattern, rules) for pattern in consumer.patterns)
 
-    return list(filter(gets_deliveries, all_consumers()))
+    consumers = filter(gets_deliveries, all_consumers())
+    if topics.is_everything:
+        return list(consumers)
+    served = (*topics.rules, ("#", topics.default))
+    return [it for it in consumers if any(_is_selected(own, served) for own in it.patterns)]
 
 
 def is_only_on_database(pattern: str) -> bool:

@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, with_reactions
 from django_outbox.databases import serving
+from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.routing import EVERY_TOPIC, TopicSelection
 from django_outbox.runtime.limits import Call
 from django_outbox.runtime.recycling import Quota, Recycling, Until
 from django_outbox.runtime.stuck import StuckHandlers
@@ -219,3 +222,13 @@ def _not_for_spare(claimer: PollingClaimer, sources: Sequence[DatabaseSource]) -
             return claimer.consumers.keys()
         stuck.add(consumer)
     return stuck
+
+
+def workers_for_relay(
+    aliases: Sequence[str], topics: TopicSelection = EVERY_TOPIC
+) -> DeliveryWorkers | None:
+    """Return the workers that run beside a relay of these topics, or None if the consumers run elsewhere."""
+    if not outbox_settings().relay_handles_deliveries:
+        return None
+    consumers = routed_consumers(topics)
+    return DeliveryWorkers(aliases, consumers) if consumers else None

@@ -1,7 +1,7 @@
 """The publisher of the database transport, which needs no broker.
 
 It creates a delivery for each consumer that handles a message's topic. Celery's workers or
-``outbox_consume`` then run these deliveries. It is the default if ``OUTBOX["CELERY"]["APP"]`` is set.
+``outbox_consume`` then run these deliveries. It is the default on SQL databases.
 
 The system checks of every command import this class, so its methods import the code for deliveries.
 """

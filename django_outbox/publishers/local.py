@@ -1,4 +1,4 @@
-"""A publisher that calls consumers in the relay's process. It is the default without a broker.
+"""A publisher that calls consumers in the relay's process. It is the default on MongoDB.
 
 It is the only publisher that depends on the consumer code. The inbox ensures that each consumer
 handles a message once, even if the message is published several times.

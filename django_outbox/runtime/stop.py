@@ -294,3 +294,15 @@ def _in_child() -> None:
 
 
 register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
+
+
+class StopAfter(StopFlag):
+    """A ``StopFlag`` that is also set once its time is over."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__()
+        self._ends = monotonic() + seconds
+
+    @property
+    def is_set(self) -> bool:
+        return super().is_set or monotonic() > self._ends

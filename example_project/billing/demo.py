@@ -7,9 +7,8 @@ library returned. It can be run as often as you like; each run adds its own invo
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from io import StringIO
-from typing import Any
 from unittest.mock import patch
 
 from django.conf import settings
@@ -23,11 +22,13 @@ from django.utils.http import urlsafe_base64_decode
 from django_outbox import Message
 from django_outbox.consumers import Processed, process_once
 from django_outbox.consumers.registry import consumers_for
+from django_outbox.databases import supports_deliveries
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Receipt
-from django_outbox.publishers.local import LocalPublisher
+from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.runner import drain_with_consumers
 from example_project.billing.models import Customer, Invoice
 from example_project.billing.samples import TAX_ID, draft
 from example_project.billing.services import issue_invoice, record_payment
@@ -40,30 +41,6 @@ Say = Callable[[str, str], object]
 
 class ChangedOurMind(Exception):
     """Raised by the demo to roll a transaction back."""
-
-
-class WatchedPublisher(LocalPublisher):
-    """A local publisher that prints the tables before and after it delivers a message."""
-
-    def __init__(self, alias: str, options: Mapping[str, Any], say: Say) -> None:
-        super().__init__(alias, options)
-        self.say = say
-        self.sent: list[Message] = []
-
-    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        for message in messages:
-            row = OutboxMessage.objects.get(message_id=message.id)
-            lease = f"leased by {row.leased_by} until {row.lease_expires_at:%H:%M:%S} UTC"
-            self.say("claimed", f"{_short(row)}: {row.status}, attempts {row.attempts}, {lease}")
-        receipts = super().publish(messages)
-        for receipt in receipts:
-            for done in ProcessedMessage.objects.filter(message_id=receipt.message_id):
-                at = f"{done.processed_at:%H:%M:%S} UTC"
-                self.say("handled", f"{_short(done)}: by {done.consumer} at {at}")
-            told = f"{receipt.outcome.name.lower()} {receipt.reason}".rstrip()
-            self.say("receipt", f"{_short(receipt)}: {told}")
-        self.sent += messages
-        return receipts
 
 
 def migrate(say: Say) -> None:
@@ -102,14 +79,34 @@ def roll_back(say: Say) -> None:
 
 
 def relay(say: Say) -> list[Message]:
-    """Run the relay until no message is due, and return the messages that it sent."""
-    publisher = WatchedPublisher("default", {}, say)
-    Relay(publisher_for=lambda alias: publisher).drain()
-    for message in publisher.sent:
+    """Run the relay and the consumers until nothing is due, and return the messages that were sent."""
+    publisher = publisher_for("default")
+    publish = publisher.publish
+    sent: list[Message] = []
+
+    def watched(messages: Sequence[Message]) -> Sequence[Receipt]:
+        for message in messages:
+            row = OutboxMessage.objects.get(message_id=message.id)
+            lease = f"leased by {row.leased_by} until {row.lease_expires_at:%H:%M:%S} UTC"
+            say("claimed", f"{_short(row)}: {row.status}, attempts {row.attempts}, {lease}")
+        sent.extend(messages)
+        return publish(messages)
+
+    with patch.object(publisher, "publish", watched):
+        _run_relay()
+    for message in sent:
         row = OutboxMessage.objects.get(message_id=message.id)
         at = f" at {row.published_at:%H:%M:%S} UTC" if row.published_at else ""
         say(row.status, f"{_short(row)}: {row.status}{at}, attempts {row.attempts}")
-    return publisher.sent
+        for done in ProcessedMessage.objects.filter(message_id=message.id):
+            at = f"{done.processed_at:%H:%M:%S} UTC"
+            say("handled", f"{_short(done)}: by {done.consumer} at {at}")
+    return sent
+
+
+def _run_relay() -> None:
+    """Do what ``outbox_relay --once`` does, without its output."""
+    drain_with_consumers(Relay(), 60)
 
 
 def sealed(say: Say, message: OutboxMessage) -> None:
@@ -144,17 +141,25 @@ def duplicate(say: Say, message: Message) -> None:
 
 
 def fail(say: Say) -> OutboxMessage:
-    """Issue and pay an invoice while the ledger rejects bookings, and return its dead message."""
+    """Issue and pay an invoice while the ledger rejects bookings, and return the failed message."""
     invoice = issue_invoice(draft().pk)
     say("simulated", f"the books are closed when invoice {invoice} arrives; no retries")
+    # On MongoDB, the relay calls the consumers itself, and only its own attempts count.
     without_retries = override_settings(OUTBOX={**settings.OUTBOX, "MAX_ATTEMPTS": 1})
     with without_retries, patch.object(Entry.objects, "bulk_create", _reject_booking):
-        Relay(publisher_for=lambda alias: LocalPublisher(alias, {})).drain()
+        _run_relay()
     message = _last_event(invoice)
-    say(message.status, f"{_short(message)}: {message.last_error}")
     payment = _last_event(record_payment(invoice.pk))
-    Relay(publisher_for=lambda alias: LocalPublisher(alias, {})).drain()
-    if OutboxMessage.objects.blocked().filter(pk=payment.pk).exists():
+    _run_relay()
+    if supports_deliveries():
+        dead = Delivery.objects.get(message_id=message.message_id, status=DeliveryStatus.DEAD)
+        say("dead delivery", f"{_short(message)}: to {dead.destination.name}, {dead.last_error}")
+        blocked = Delivery.objects.filter(status=DeliveryStatus.BLOCKED)
+        is_waiting = blocked.filter(message_id=payment.message_id).exists()
+    else:
+        say(message.status, f"{_short(message)}: {message.last_error}")
+        is_waiting = OutboxMessage.objects.blocked().filter(pk=payment.pk).exists()
+    if is_waiting:
         say("waits for it", f"{_short(payment)}: {payment.topic} of the same invoice")
     return message
 
@@ -195,7 +200,7 @@ def _last_event(invoice: Invoice) -> OutboxMessage:
     )
 
 
-def _short(of: OutboxMessage | ProcessedMessage | Receipt) -> str:
+def _short(of: OutboxMessage | ProcessedMessage) -> str:
     """Return the end of the message id. Its beginning is a timestamp, so it barely varies."""
     return f"…{str(of.message_id)[-8:]}"
 

@@ -30,7 +30,7 @@ def _use_celery(outbox: dict[str, Any]) -> None:
 
 def _use_consumers(outbox: dict[str, Any], env: environ.Env) -> None:
     exchange = env.str("OUTBOX_EXCHANGE", default="domain.events")
-    queues = {"ledger": {"CONSUMERS": ["ledger.invoices", "ledger.payments"]}}
+    queues = {"ledger": {"CONSUMERS": ["ledger.invoices"]}}
     outbox["TOPOLOGY"] = {"EXCHANGE": exchange, "QUEUES": queues}
     # Consumers move the broker's dead letters to the database, where the admin can search them.
     outbox["CONSUMERS"] = {"DEAD_LETTERS_IN": "table"}

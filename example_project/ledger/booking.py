@@ -1,4 +1,4 @@
-"""Double-entry booking, which the ledger's consumers and its Celery tasks share."""
+"""Double-entry booking, which the ledger's consumer and its Celery task share."""
 
 from __future__ import annotations
 
@@ -8,10 +8,16 @@ from django_outbox import Message
 from example_project.ledger.models import Entry
 
 Account = Entry.Account
+#: The accounts that each topic debits and credits.
+_ACCOUNTS = {
+    "invoice.issued": (Account.RECEIVABLE, Account.REVENUE),
+    "invoice.paid": (Account.BANK, Account.RECEIVABLE),
+}
 
 
-def book(message: Message, *, debit: Account, credit: Account) -> None:
+def book(message: Message) -> None:
     """Write both sides of a booking. They commit together in the inbox's transaction."""
+    debit, credit = _ACCOUNTS[message.topic]
     total = Decimal(message.payload["total"])
     # The consumer receives the decrypted value, and the ledger's own column encrypts it again.
     customer = message.payload.get("customer", {}).get("name", "")

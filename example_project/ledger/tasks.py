@@ -1,7 +1,7 @@
 """The ledger's Celery tasks, which are used if ``SERVICE=ledger`` or ``OUTBOX_CELERY_URL`` is set.
 
-The consumer tasks replace ``consumers.py``. They have the names of those consumers, so that they take over
-their waiting events and their inbox. ``topics`` chooses a task's events, whether they come from its own project
+The consumer task replaces ``consumers.py``. It has the name of that consumer, so that it takes over
+its waiting events and its inbox. ``topics`` chooses a task's events, whether they come from its own project
 or from another service.
 """
 
@@ -34,21 +34,11 @@ class LedgerTask(ConsumerMixin, Task):  # type: ignore[misc]
 @shared_task(
     base=LedgerTask,
     name="ledger.book_invoice",
-    topics=["invoice.issued"],
+    topics=["invoice.issued", "invoice.paid"],
     consumer_name="ledger.invoices",
 )
 def book_invoice(message: Message) -> None:
-    """Book the invoice's total as a receivable and as revenue."""
-    book(message, debit=Account.RECEIVABLE, credit=Account.REVENUE)
-
-
-@shared_task(
-    base=LedgerTask,
-    name="ledger.book_payment",
-    topics=["invoice.paid"],
-    consumer_name="ledger.payments",
-)
-def book_payment(message: Message) -> None:
-    """Move the invoice's total from the receivables to the bank account."""
-    book(message, debit=Account.BANK, credit=Account.RECEIVABLE)
-    report_balance.delay(message.payload["number"])  # The call commits with the booking.
+    """Book an invoice or its payment. One task has both topics, so that they keep their order."""
+    book(message)
+    if message.topic == "invoice.paid":
+        report_balance.delay(message.payload["number"])  # The call commits with the booking.

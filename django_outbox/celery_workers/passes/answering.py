@@ -44,7 +44,7 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.outcomes import Totals
-from django_outbox.runtime.stop import StopFlag
+from django_outbox.runtime.stop import StopAfter
 
 #: If searches need fewer seconds than this between them, every tick makes one.
 _SHORTEST_SPACING: Final = 5.0
@@ -211,7 +211,7 @@ class Passes:
         if self._backlog.supersedes(wake_up, job):
             return
         create = partial(runner_named, job.name, job.database)
-        with self._borrowed(job, create) as runner, closing(_StopAfter(LONG_SLICE)) as stop:
+        with self._borrowed(job, create) as runner, closing(StopAfter(LONG_SLICE)) as stop:
             if runner and runner.run_due(stop) and stop.is_set:
                 self._backlog.continue_later(job, NO_HINTS, [job])
 
@@ -250,15 +250,3 @@ class Passes:
             loop = create()
         yield loop
         self._idle[key].append(loop)
-
-
-class _StopAfter(StopFlag):
-    """A ``StopFlag`` that is also set once its time is over."""
-
-    def __init__(self, seconds: float) -> None:
-        super().__init__()
-        self._ends = monotonic() + seconds
-
-    @property
-    def is_set(self) -> bool:
-        return super().is_set or monotonic() > self._ends

@@ -17,7 +17,7 @@ from django_outbox.conf import OutboxSettings, outbox_settings, without_mail
 from django_outbox.databases import Database
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.runners import drain_together, run_together
-from django_outbox.deliveries.workers import DeliveryWorkers
+from django_outbox.deliveries.workers import DeliveryWorkers, workers_for_relay
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.libraries.commands import Tuning
 from django_outbox.foundation.logs.pika import quiet_pika
@@ -72,7 +72,8 @@ from django_outbox.runtime.stuck import HandlerStuck
 class Command(ProcessCommand):
     help = (
         "Publishes the messages in the outbox until it receives SIGTERM or SIGINT. You can"
-        " run any number of relays at the same time."
+        " run any number of relays at the same time. If the settings name neither a default"
+        " publisher nor a Celery app, it also runs the consumers."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -135,7 +136,10 @@ class Command(ProcessCommand):
         runs_tasks = options["tasks"] is not None
         try:
             settings, outboxes = outbox_settings(), Outboxes(served_aliases(options))
-            workers = _task_workers(outboxes.aliases, options["tasks"]) if runs_tasks else None
+            if runs_tasks:
+                workers = _task_workers(outboxes.aliases, options["tasks"])
+            else:
+                workers = workers_for_relay(outboxes.aliases, _topics(options))
             if options["batch_size"] is not None:
                 settings = replace(settings, batch_size=options["batch_size"])
             elif runs_tasks and (workers is None or _runs_handlers(settings, _topics(options))):

@@ -164,8 +164,11 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.is_durable and celery.unread_queues(stats):
             continue  # Each queue is reported by itself.
         waiting, last = _waiting(row), row.last_process
+        is_for_relay = row.transport == "database" and outbox_settings().relay_handles_deliveries
         if _is_unserved(row, stats, limits):
             level = Level.ERROR
+        elif is_for_relay and any(relay.is_alive for relay in stats.relays):
+            continue  # The beat task is no consumer between its runs.
         elif row.missing or (last and last.problem and last.is_expected(stats.taken_at)):
             level = Level.WARNING
         elif waiting.number:
@@ -182,6 +185,10 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 waiting.number,
             )
         advice = _("Start manage.py outbox_consume. No messages are lost.")
+        if is_for_relay:
+            advice = _(
+                "Start manage.py outbox_relay, which runs the consumers. No messages are lost."
+            )
         if row.kind == QUEUE and row.name in outbox_settings().celery.receive_from:
             advice = _(
                 "Start this project's workers, or one for only this queue with celery -A %(app)s"

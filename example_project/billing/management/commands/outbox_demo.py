@@ -32,7 +32,11 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         # Step by step: the commit only commits, and the relay has something to do.
-        with override_settings(OUTBOX={**settings.OUTBOX, "PUBLISH_ON_COMMIT": False}):
+        outbox = {**settings.OUTBOX, "PUBLISH_ON_COMMIT": False}
+        # The demo needs no broker, so it uses the default publisher.
+        if publishers := {k: v for k, v in outbox.pop("PUBLISHERS", {}).items() if k != "default"}:
+            outbox["PUBLISHERS"] = publishers
+        with override_settings(OUTBOX=outbox):
             self.show()
 
     def show(self) -> None:
@@ -42,7 +46,7 @@ class Command(BaseCommand):
         enqueued = demo.commit(self.say)
         self.title("3. Issue another one, and roll back")
         demo.roll_back(self.say)
-        self.title("4. Run the relay: claim, publish, settle")
+        self.title("4. Run the relay: claim, publish, handle")
         sent = demo.relay(self.say)
         self.title("5. Let the message arrive a second time")
         for message in sent:
