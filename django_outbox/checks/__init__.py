@@ -62,6 +62,7 @@ _WITH_VALID_SETTINGS: Final = (
     "mail.checks.check_backends",
     "mail.checks.check_index_keyring",
     "brokers.rabbitmq.checks.check_partitions",
+    "brokers.rabbitmq.checks.check_order",
     "checks.retry_schedules.check_retry_schedules",
     "schedules.checks.check_schedules",
     "brokers.kafka.checks.check_config",

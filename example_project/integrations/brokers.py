@@ -31,7 +31,9 @@ def _use_celery(outbox: dict[str, Any]) -> None:
 def _use_consumers(outbox: dict[str, Any], env: environ.Env) -> None:
     exchange = env.str("OUTBOX_EXCHANGE", default="domain.events")
     queues = {"ledger": {"CONSUMERS": ["ledger.invoices"]}}
-    outbox["TOPOLOGY"] = {"EXCHANGE": exchange, "QUEUES": queues}
+    # To keep the order of each invoice's events, give the queue "PARTITIONS" instead, which needs a plugin.
+    unordered = {"ledger": {**queues["ledger"], "NEEDS_ORDER": False}}
+    outbox["TOPOLOGY"] = {"EXCHANGE": exchange, "QUEUES": unordered}
     # Consumers move the broker's dead letters to the database, where the admin can search them.
     outbox["CONSUMERS"] = {"DEAD_LETTERS_IN": "table"}
     if broker_url := env.str("OUTBOX_BROKER_URL", default=""):

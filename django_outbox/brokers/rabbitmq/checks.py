@@ -12,6 +12,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import consumer_named
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 if TYPE_CHECKING:
@@ -45,6 +46,17 @@ def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield too_many_partitions(queue.name, queue.partitions)
 
 
+def check_order(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report each queue that names consumers for ``outbox_consume``, and would not keep the order of their events."""
+    planned = valid_topology()
+    for queue in planned.queues if planned else ():
+        if queue.name not in outbox_settings().celery.receive_from:
+            # Celery's workers may read the queue of a task, and they store its events in order.
+            listed = [it for it in map(consumer_named, queue.consumers) if not it.is_celery_task]
+            if queue.loses_order_of(listed):
+                yield unordered_queue(queue.name)
+
+
 def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about configured queues without a dead-letter exchange.
 
@@ -55,6 +67,16 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
             if not planned.arguments_of(queue)[DEAD_LETTER_ARGUMENT]:
                 for name in queue.names:
                     yield no_dead_letters(name)
+
+
+def unordered_queue(queue: str) -> checks.Error:
+    return checks.Error(
+        f"outbox_consume cannot keep the order of events in the queue {queue!r}, because a later event"
+        " overtakes one that is retried, or that another process is handling.",
+        hint=f'In OUTBOX["TOPOLOGY"]["QUEUES"], give the queue {queue!r} an option such as "PARTITIONS": 8, as'
+        ' docs/howto/rabbitmq.md describes. If its consumers need no order, give it "NEEDS_ORDER": False.',
+        id="django_outbox.E225",
+    )
 
 
 def too_many_partitions(queue: str, number: int) -> checks.Warning:

@@ -18,7 +18,7 @@ A partitioned queue is routed like this::
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -41,11 +41,13 @@ from django_outbox.conf import (
     SettingsReader,
     WrongValue,
     amqp_name,
+    flag,
     outbox_settings,
     text,
     valid,
     whole,
 )
+from django_outbox.consumers.registry import Consumer
 from django_outbox.messages.amqp import BUCKETS
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import is_own_transport
@@ -130,6 +132,8 @@ class WorkQueue(ConsumedQueue):
     Each partition has a single active consumer, so the messages of one aggregate are handled in
     order.
     """
+    needs_order: bool = True
+    """Whether ``outbox_consume`` refuses the queue unless it has partitions."""
     arguments: Mapping[str, Any] = field(default_factory=dict)
     """Additional RabbitMQ arguments for the queue, such as ``x-max-length``."""
 
@@ -144,6 +148,11 @@ class WorkQueue(ConsumedQueue):
     def is_ordered(self) -> bool:
         """Whether a failed message blocks later ones until it is retried, as in a partitioned queue."""
         return self.partitions > 0
+
+    def loses_order_of(self, consumers: Iterable[Consumer]) -> bool:
+        """Return whether ``outbox_consume`` would break an order on which one of these consumers may rely."""
+        has_events = any(not consumer.runs_tasks for consumer in self.receivers(consumers))
+        return self.needs_order and has_events and not self.is_ordered
 
     @property
     def waits_unacknowledged(self) -> bool:
@@ -456,7 +465,9 @@ def _read_queue(name: str, options: Mapping[str, Any], problems: list[Problem]) 
     reader = SettingsReader(options, f"{WHERE}['QUEUES'][{name!r}]", problems)
     common = read_queue(name, reader, DEFAULT_DELAYS)
     kind = reader.read("TYPE", _kind, WorkQueue(name).kind)
-    given = reader.given(DELIVERY_LIMIT=whole(1), PARTITIONS=whole(0), ARGUMENTS=_arguments)
+    given = reader.given(
+        DELIVERY_LIMIT=whole(1), PARTITIONS=whole(0), ARGUMENTS=_arguments, NEEDS_ORDER=flag
+    )
     reader.find_unknown()
     keeps_type = "TYPE" not in options and name in outbox_settings().celery.receive_from
     return WorkQueue(**common, kind=kind, keeps_type=keeps_type, **given)

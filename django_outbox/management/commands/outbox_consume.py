@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import sys
 from argparse import ArgumentParser
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from functools import partial
 from math import ceil
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.core.management.base import CommandError
 
@@ -70,6 +70,9 @@ from django_outbox.runtime.stop import StopFlag, stop_on_signals, stop_with_pare
 from django_outbox.runtime.supervisor import Supervisor
 from django_outbox.runtime.waiting import reporting_waits
 from django_outbox.transports.worker import Worker, share_drain, share_process
+
+if TYPE_CHECKING:
+    from django_outbox.brokers.rabbitmq.topology import WorkQueue
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
 _MOST_RETURNED: Final = 4
@@ -324,6 +327,7 @@ def _workers(
             f"To run consumers without a broker, add a publisher with the backend {DATABASE_PUBLISHER!r} to"
             f" OUTBOX['PUBLISHERS']. To receive from a broker, pass --queue. {error}"
         ) from error
+    _refuse_unordered(first)
     prefetch = _prefetch(first, options)
     if _counts_ordered_messages(first):
         # A copy would reset a message's count, but break the order. So a process handles at least
@@ -337,6 +341,17 @@ def _workers(
     threads = 1 if options["once"] and _has_rabbitmq_partitions(first) else options["concurrency"]
     workers += [receiver(prefetch) for _ in range(threads - 1)]
     return _BrokerWorkers(workers, quota)
+
+
+def _refuse_unordered(worker: Worker) -> None:
+    if worker.source.transport != "rabbitmq":
+        return
+    from django_outbox.brokers.rabbitmq.checks import unordered_queue
+
+    for queue in cast("Iterable[WorkQueue]", worker.source.queues.values()):
+        if queue.loses_order_of(worker.consumers):
+            error = unordered_queue(queue.name)
+            raise CommandError(f"{error.msg} {error.hint}")
 
 
 def _has_rabbitmq_partitions(worker: Worker) -> bool:
