@@ -37,6 +37,8 @@ services:
     environment:
       RABBITMQ_DEFAULT_USER: outbox
       RABBITMQ_DEFAULT_PASS: outbox
+    configs:
+      - { source: rabbitmq-plugins, target: /etc/rabbitmq/enabled_plugins }
     hostname: rabbitmq # RabbitMQ stores its data under the host name
     volumes:
       - rabbitmq:/var/lib/rabbitmq
@@ -102,3 +104,7 @@ services:
 volumes:
   postgres:
   rabbitmq:
+
+configs:
+  rabbitmq-plugins: # A queue with PARTITIONS needs the second one.
+    content: "[rabbitmq_management, rabbitmq_consistent_hash_exchange]."

@@ -40,6 +40,7 @@ spec:
       behavior:
         # Keep the extra replicas for five minutes after the backlog is gone, because it may come back.
         scaleDown: { stabilizationWindowSeconds: 300 }
+  # This is for a queue with "NEEDS_ORDER": False. With PARTITIONS, further replicas only stand by.
   # With the database transport, also in Celery's workers, the broker's queue stays almost empty.
   # Use a Prometheus trigger with this query instead:
   #   max(django_outbox_deliveries{kind="consumer", name="ledger", state="due"})
