@@ -1,6 +1,6 @@
 """``TAKE_ORDERS=true`` adds the app ``orders``, which calls other systems and refunds a failed shipment.
 
-It needs an SQL database, and ``outbox_consume`` or Celery's workers.
+It needs an SQL database. If the other events go to a broker, also run ``outbox_consume`` without ``--queue``.
 """
 
 from typing import Any
@@ -14,10 +14,9 @@ def configure(settings: dict[str, Any], env: environ.Env) -> None:
     settings["TAKE_ORDERS"] = True
     settings["INSTALLED_APPS"].append("example_project.orders")
     outbox = settings["OUTBOX"]
-    if "CELERY" not in outbox:  # Limits and on_give_up need the database transport.
-        outbox["PUBLISHERS"] = {
-            "default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"},
-            **outbox.get("PUBLISHERS", {}),
-            "orders": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"},
+    # Limits and on_give_up need the database transport, even if the other events go to a broker.
+    if "default" in outbox.get("PUBLISHERS", {}):
+        outbox["PUBLISHERS"]["orders"] = {
+            "BACKEND": "django_outbox.publishers.database.DatabasePublisher"
         }
         outbox["ROUTES"] = [("order.*", {"publisher": "orders"}), *outbox["ROUTES"]]

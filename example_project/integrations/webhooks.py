@@ -16,9 +16,7 @@ def configure(settings: dict[str, Any], env: environ.Env) -> None:
         settings["INSTALLED_APPS"].append("django_outbox.webhooks")
     settings["INSTALLED_APPS"].append("example_project.portal")
     outbox = settings["OUTBOX"]
-    backend = "database.DatabasePublisher" if "CELERY" in outbox else "local.LocalPublisher"
     outbox["PUBLISHERS"] = {
-        "default": {"BACKEND": f"django_outbox.publishers.{backend}"},
         **outbox.get("PUBLISHERS", {}),
         "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
     }
