@@ -13,6 +13,8 @@ PAGE = (Path(__file__).parents[2] / "docs/howto/database-transport.md").read_tex
 EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
 BROKER_PAGE = (Path(__file__).parents[2] / "docs/howto/rabbitmq.md").read_text("utf-8")
 RABBITMQ = re.findall(r"```python\n(.*?)```", BROKER_PAGE, re.DOTALL)[0]
+[BACKEND] = re.findall(r"the `BACKEND` `(.+?)`", PAGE)
+NAMED_PUBLISHER = f"OUTBOX['PUBLISHERS'] = {{'default': {{'BACKEND': {BACKEND!r}}}}}"
 MODELS = """
 from django.db import models
 
@@ -46,8 +48,9 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
             *("$ makemigrations shop", "$ migrate"),
             *(ENQUEUE, together, notes(1)),
             *(ENQUEUE, *separate, notes(2)),
-            *(ENQUEUE, "$ outbox_relay --once", notes(2)),
         )
+        project.write("settings.py", settings + NAMED_PUBLISHER)
+        project.run(ENQUEUE, "$ outbox_relay --once", notes(2))
         moving = RABBITMQ.replace("payment.#", "order.#").replace("ledger.payments", "notes")
         project.env["OUTBOX_BROKER_URL"] = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
         project.write("settings.py", settings + moving)

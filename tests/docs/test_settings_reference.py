@@ -37,6 +37,8 @@ def test_the_default_in_the_reference_is_the_default(settings):
         settings.OUTBOX = {key: literal(DEFAULTS[key])}
         if key == "MAX_MESSAGE_BYTES":  # Only if it is set does it apply to durable calls.
             untouched = replace(untouched, max_call_bytes=untouched.max_message_bytes)
+        if key == "PUBLISHERS":  # A project that names the publisher runs its own workers.
+            untouched = replace(untouched, relay_handles_deliveries=False)
         assert outbox_settings() == untouched
 
     check_each(check, sorted(DEFAULTS.keys() - DERIVED))

@@ -23,6 +23,8 @@ OUTBOX = {
     }},
     "TOPOLOGY": {"QUEUES": {env("QUEUE"): {"CONSUMERS": ["ledger"], "RETRY_DELAYS": [1]}}},
 }
+if env.bool("UPGRADED", False):  # The changelog's step.
+    OUTBOX["TOPOLOGY"]["QUEUES"][env("QUEUE")]["NEEDS_ORDER"] = False
 """
 CONSUMERS = """
 from django_outbox.consumers import consumer
@@ -218,7 +220,7 @@ def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, rele
     shop.commands["worker"] = ["django", "outbox_consume", "--queue", queue]
     shop.install(Deployment("old", release), "$ outbox_topology")
 
-    upgrade(shop)
+    shop.upgrade(Deployment("new", ROOT, {"UPGRADED": "1"}), *commands("Upgrade"))
 
     shop.assert_booked_once()
 
