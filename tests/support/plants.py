@@ -29,6 +29,8 @@ class Plant:
     """One work queue, bound for every topic, with its wait queues and its dead-letter queue."""
 
     def __init__(self, broker: Broker, **options: Any) -> None:
+        if not options.get("PARTITIONS"):
+            options.setdefault("NEEDS_ORDER", False)  # Otherwise, outbox_consume refuses the queue.
         mark = uuid4().hex[:10]
         self.broker = broker
         self.queue = f"work.{mark}"
