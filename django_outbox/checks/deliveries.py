@@ -100,7 +100,7 @@ def check_local_retries(**kwargs: Any) -> Iterator[CheckMessage]:
             1,
         ):  # A handler that may run only once is not retried.
             ignored.append("max_attempts")
-        if consumer.retry is not None:
+        if consumer.retry:
             ignored.append("retry")
         routes = [route for pattern in consumer.patterns for route in routes_of(pattern)]
         if ignored and any(is_local(alias) for route in routes for alias in route.publishers):
