@@ -35,7 +35,6 @@ class Plant:
         self.broker = broker
         self.queue = f"work.{mark}"
         self.exchange = f"events.{mark}"
-        options.setdefault("NEEDS_ORDER", False)
         self.settings: dict[str, Any] = {
             "URL": broker.url,
             "EXCHANGE": self.exchange,
