@@ -76,7 +76,7 @@ def manage_well(*arguments: str, root: Path = ROOT, **variables: str) -> str:
 
 
 def consuming(**variables: str) -> AbstractContextManager[None]:
-    """Run the ledger's consumers until the block ends."""
+    """Run the ledger's consumer until the block ends."""
     return _running(command("outbox_consume", "--queue", "ledger"), variables)
 
 

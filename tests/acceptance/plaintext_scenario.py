@@ -24,6 +24,7 @@ from django_outbox.consumers import consumer, idempotent_request, once_outside
 from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.runner import drain_with_consumers
 from example_project.billing.models import Customer, Invoice, InvoiceLine
 from example_project.billing.services import draw_up_invoice, issue_invoice, record_payment
 
@@ -77,7 +78,7 @@ def tell_the_partner(message):
 def send_events_and_mail():
     invoice = draw_up_invoice(Customer.objects.get(), [("Work", 1, Decimal(10))])
     record_payment(issue_invoice(invoice.pk).pk)
-    Relay().drain()
+    drain_with_consumers(Relay(), 60)
 
 
 def echo(person, fails):
@@ -93,7 +94,7 @@ if HAS_TASKS:
 def use_tasks():
     if HAS_TASKS:
         results = [echo.enqueue(PERSON, fails) for fails in (False, True)]
-        Relay().drain()
+        drain_with_consumers(Relay(), 60)
         for result in results:
             result.refresh()
         assert results[0].return_value == PERSON

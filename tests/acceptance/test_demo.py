@@ -24,13 +24,14 @@ STORY = [
     "rolled back",
     "4. Run the relay",
     "claimed",
-    "handled",
-    "receipt",
     "published",
+    "handled",
     "5. Let the message arrive a second time",
     "duplicate dropped",
     "7. Let a message fail",
     "the books are closed",
+    "dead delivery",
+    "to ledger.invoices, the books are closed",
     "waits for it",
     "8. Rotate the key",
     "still decrypts     Ada Example",
@@ -92,9 +93,13 @@ def test_the_demo_shows_a_messages_life_and_can_be_run_again(root: Path) -> None
                     "SELECT status, count(*) FROM django_outbox_outboxmessage GROUP BY 1"
                 )
             )
+            deliveries = dict(
+                database.execute("SELECT status, count(*) FROM django_outbox_delivery GROUP BY 1")
+            )
             [(entries,)] = database.execute("SELECT count(*) FROM ledger_entry")
         database.close()
-        assert statuses == {"published": run, "dead": run, "pending": run}
+        assert statuses == {"published": 3 * run}
+        assert deliveries == {"done": run, "dead": run, "blocked": run}
         assert entries == 2 * run
     assert (root / "development.keys").stat().st_mode & 0o777 == 0o600
 

@@ -218,7 +218,7 @@ def test_beat_and_a_celery_worker_book_the_examples_invoice(
             lambda: database.execute(inbox).rowcount == 3, "both events and the call are done"
         )
         handled = [name for (name,) in database.execute(inbox)]
-        assert handled == ["celery-tasks", "ledger.invoices", "ledger.payments"]
+        assert handled == ["celery-tasks", "ledger.invoices", "ledger.invoices"]
         assert database.execute("SELECT * FROM ledger_entry").rowcount == 4
 
 

@@ -195,6 +195,7 @@ def test_outbox_consume_runs_a_consumer_task_on_the_calls_that_wait_in_its_queue
         "TYPE": "classic",
         "RETRY_DELAYS": [1],
         "CONSUMERS": ["billing.bill"],
+        "NEEDS_ORDER": False,
     }
     request.addfinalizer(plant.remove)
     project = SmallProject(tmp_path, mongodb["HOST"])
