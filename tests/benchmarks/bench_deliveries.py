@@ -36,6 +36,7 @@ from django.test import override_settings
 from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox import enqueue
+from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import Consumer
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_destinations
 from django_outbox.deliveries.polling import PollingClaimer
@@ -48,6 +49,7 @@ from tests.support.rabbitmq import Broker
 from tests.support.relay_children import rabbitmq_outbox
 
 DATABASE = {"PUBLISHERS": {"default": {"BACKEND": DATABASE_PUBLISHER}}}
+LOCAL = {"PUBLISHERS": {"default": {"BACKEND": LOCAL_PUBLISHER}}}
 TABLES = ("outboxmessage", "delivery", "destination", "processedmessage", "taskrun", "pause")
 TOGETHER = ("outbox_consume", "--relay")
 
@@ -104,7 +106,7 @@ def tasks(options):
     found = {}
     for way, outbox, arguments in (
         ("deliveries", DATABASE, TOGETHER),
-        ("local publisher", {}, ("outbox_relay", "--tasks")),
+        ("local publisher", LOCAL, ("outbox_relay", "--tasks")),
     ):
         empty()
         with transaction.atomic():
@@ -138,7 +140,7 @@ def latency(options):
     exchange = broker.exchange()
     queue = f"{exchange}.queue"
     through_rabbitmq = rabbitmq_outbox(broker.url, exchange)
-    queues = {queue: {"BINDINGS": ["a.b"], "RETRY_DELAYS": [1]}}
+    queues = {queue: {"BINDINGS": ["a.b"], "RETRY_DELAYS": [1], "NEEDS_ORDER": False}}
     through_rabbitmq["TOPOLOGY"] = {"QUEUES": queues}
     with Child(command, json.dumps(through_rabbitmq), "clock", "outbox_topology") as child:
         assert child.wait() == 0

@@ -78,6 +78,7 @@ def test_outbox_consume_creates_the_wait_queues_that_outbox_topology_has_left_ou
     sender = receiver.sender
     run("outbox_topology")
     [failing] = sender.send(foreign(FAILS_ONCE, topic="invoice.issued"))
+    receiver.outbox["TOPOLOGY"]["QUEUES"][sender.queue]["NEEDS_ORDER"] = False
     # This app can be imported while Django starts.
     receiver.outbox["CELERY"] = receiver.outbox["CELERY"] | {"APP": "tests.transports.bare_app:app"}
     receiver.program("django", "outbox_consume", "--queue", sender.queue, "--consumers", "ledger")

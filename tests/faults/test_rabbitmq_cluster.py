@@ -40,7 +40,7 @@ class Shop:
         self.nodes, self.booked = nodes, list[UUID]()
         self.urls = [node.broker.url for node in nodes]
         queues = {
-            "ledger": {"BINDINGS": ["invoice.#"], "RETRY_DELAYS": [1]},
+            "ledger": {"BINDINGS": ["invoice.#"], "RETRY_DELAYS": [1], "NEEDS_ORDER": False},
             "unread": {"BINDINGS": ["unread.#"], "RETRY_DELAYS": [1]},
             "classic": {"BINDINGS": ["classic.#"], "RETRY_DELAYS": [1], "TYPE": "classic"},
         }

@@ -86,10 +86,12 @@ if SHOP.unruly:
     OUTBOX["CONSUMERS"]["TIMEOUT"] = 4
 if SHOP.transport == "rabbitmq":
     _queue = {"RETRY_DELAYS": [1]}
+    _unordered = {"NEEDS_ORDER": False}
+    _order = {"PARTITIONS": SHOP.partitions} if SHOP.partitions else _unordered
     OUTBOX["TOPOLOGY"] = {
         "QUEUES": {
-            "ledger": {"BINDINGS": ["order.*"], "PARTITIONS": SHOP.partitions, **_queue},
-            "notes": {"BINDINGS": ["note.*", "django-task.#"], **_queue},
+            "ledger": {"BINDINGS": ["order.*"], **_order, **_queue},
+            "notes": {"BINDINGS": ["note.*", "django-task.#"], **_unordered, **_queue},
             "work": _queue,
         }
     }
