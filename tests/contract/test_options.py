@@ -1,7 +1,8 @@
 """Each option of a consumer, a route and an event type, through every way in.
 
 A test with ``declare`` runs for a task through all of ``WAYS_IN``, and for a function through the two that
-name no task. A test with ``origin`` alone runs through those two.
+name no task and through the relay of a project without settings. A test with ``origin`` alone runs
+through those three.
 
 The last test lists the options from the code. A new one needs a test with ``@covers``, or else a system
 check that says that it does not apply, and a test with ``@reports``.
@@ -20,7 +21,7 @@ from django.core.checks import run_checks
 from django.utils import timezone
 
 from django_outbox.causes import Cause
-from django_outbox.conf import DATABASE_PUBLISHER, SettingsReader, _routes
+from django_outbox.conf import SettingsReader, _routes
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import ConsumerMixin
 from django_outbox.deliveries.destinations import store_consumers
@@ -42,8 +43,8 @@ from tests.integration.erasure.conftest import clinic, clinic_app, patient, ring
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import book, booked, make_due, states
-from tests.support.limits import claim, pass_minutes
-from tests.support.origins import WAYS_IN, Received, arrive
+from tests.support.limits import claim, pass_minutes, publish
+from tests.support.origins import WAYS_IN, Received, RelayAlone, arrive
 from tests.support.receiving import STORING, foreign
 from tests.support.registries import forget_event_type, forget_upcaster
 from tests.support.stored_calls import run
@@ -61,7 +62,7 @@ covered, reported = set(), set()
 
 
 def pytest_generate_tests(metafunc):
-    by_topic = ["own", "received"]
+    by_topic = ["own", "received", "relay alone"]
     if {"origin", "declare"} <= {*metafunc.fixturenames}:
         cases = [(way, "function") for way in by_topic] + [(way, "task") for way in WAYS_IN]
         metafunc.parametrize(("origin", "declare"), cases, indirect=True)
@@ -96,7 +97,7 @@ def configure(shop, outbox_settings, monkeypatch):
     monkeypatch.setattr(Pace, "rows", 10)  # whatever the speed of the machine
     outbox_settings(CELERY={"APP": PATH, **STORING})
     yield lambda **options: outbox_settings(
-        PUBLISHERS={"default": {"BACKEND": DATABASE_PUBLISHER}, "broker": LOCMEM},
+        PUBLISHERS={"broker": LOCMEM},
         ROUTES=[("order.#", options), ("#", {})],
     )
     for version in (1, 2):
@@ -105,7 +106,9 @@ def configure(shop, outbox_settings, monkeypatch):
 
 
 @pytest.fixture
-def origin(request, shop):
+def origin(request, shop, settings):
+    if request.param == "relay alone":
+        return RelayAlone(shop, settings)
     return WAYS_IN[request.param](shop)
 
 
@@ -317,6 +320,7 @@ def test_a_handler_is_interrupted_at_its_time_limit(origin, shop):
 def test_max_concurrency_limits_the_claims(origin, declare):
     declare(book, max_concurrency=1)
     send(origin, 1, 2)
+    publish()
     assert len(claim()) == 1
     assert claim() == []
 

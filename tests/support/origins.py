@@ -8,6 +8,7 @@ socket is left out.
 import json
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from django.conf import settings
@@ -32,6 +33,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.testing import make_message
 from tests.support.celery_shop import PATH
 from tests.support.receiving import QUEUE, STORING
+from tests.support.stored_calls import run
 from tests.support.storing_worker import StoringWorker
 
 SENDER = "/billing"
@@ -69,6 +71,18 @@ class Own:
             row = enqueue(topic, payload, **options)
         Relay().drain()
         return row.message_id
+
+
+class RelayAlone(Own):
+    """A project without settings enqueues the event, and ``outbox_relay`` does everything else."""
+
+    def __init__(self, shop, settings):
+        settings.OUTBOX = {}
+        shop.tick = partial(run, "outbox_relay", "--once")
+
+    def send(self, topic, payload, **options):
+        with transaction.atomic():
+            return enqueue(topic, payload, **options).message_id
 
 
 class Received:
