@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.apps import apps
+from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils import timezone
@@ -302,6 +303,19 @@ def test_a_task_published_to_rabbitmq_is_run_by_a_worker_of_that_queue(plant: Pl
     consume(plant, consumer_named("django-tasks"))
     result.refresh()
     assert result.return_value == {"id": result.id, "attempt": 1, "key": "value"}
+
+
+@pytest.mark.slow
+def test_a_queue_only_for_tasks_needs_no_partitions(plant: Plant, settings):
+    options = {"CONSUMERS": ["django-tasks"], "RETRY_DELAYS": [1]}
+    topology = plant.settings | {"QUEUES": {plant.queue: options}}
+    settings.OUTBOX = plant.outbox | {"TOPOLOGY": topology}
+    assert "django_outbox.E225" not in [each.id for each in run_checks(tags=["django_outbox"])]
+    result = tasks.describe.enqueue(key="value")
+    relay_all()
+    call_command("outbox_consume", "--queue", plant.queue, "--once", verbosity=0)
+    result.refresh()
+    assert result.status == SUCCESSFUL
 
 
 def test_a_task_that_a_worker_dead_letters_has_the_status_failed(plant: Plant, settings):

@@ -103,7 +103,8 @@ def test_recycling_does_not_dead_letter_waiting_messages(
     rabbitmq, outbox_settings, limit, partitions
 ):
     consumer("#", name="ledger")(book)
-    plant = Plant(rabbitmq, DELIVERY_LIMIT=3, **({"PARTITIONS": partitions} if partitions else {}))
+    order = {"PARTITIONS": partitions, "NEEDS_ORDER": True} if partitions else {}
+    plant = Plant(rabbitmq, DELIVERY_LIMIT=3, **order)
     outbox_settings(**plant.outbox)
     try:
         queues = cycle(plant.topology.work_queue(plant.queue).names)
@@ -118,6 +119,20 @@ def test_recycling_does_not_dead_letter_waiting_messages(
         assert sorted(booked()) == list(range(12))
     finally:
         plant.remove()
+
+
+def test_a_queue_that_would_lose_the_order_is_refused_until_it_needs_none(plant, outbox_settings):
+    consumer("#", name="ledger")(book)
+    publish(plant, 1)
+    options = dict(plant.settings["QUEUES"][plant.queue])
+    del options["NEEDS_ORDER"]
+    outbox_settings(TOPOLOGY=plant.settings | {"QUEUES": {plant.queue: options}})
+    with pytest.raises(CommandError, match=f"{plant.queue}.*PARTITIONS.*NEEDS_ORDER"):
+        consume(plant.queue, "--once")
+    assert booked() == []
+    outbox_settings(TOPOLOGY=plant.settings)
+    consume(plant.queue, "--once")
+    assert booked() == [0]
 
 
 def test_max_messages_far_below_the_smallest_prefetch_is_refused(plant):
