@@ -82,7 +82,7 @@ def test_a_queue_that_brings_what_no_consumer_takes_is_reported(
     assert message.id == "django_outbox.W017"
     assert all(name in message.msg for name in ("'claims'", "'parcel.lost'"))
     assert "CONSUMERS" in message.hint
-    outbox_settings(**topology(claims={"CONSUMERS": ["claims"]}))
+    outbox_settings(**topology(claims={"CONSUMERS": ["claims"], "PARTITIONS": 2}))
     assert run_checks() == []
     option = {"WITHOUT_CONSUMER": "acknowledge"}
     outbox_settings(**topology(claims={"BINDINGS": ["parcel.*"], **option}))

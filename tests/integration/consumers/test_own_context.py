@@ -8,6 +8,7 @@ import sentry_sdk
 from django.core.cache import caches
 from sentry_sdk.integrations.threading import ThreadingIntegration
 
+from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import Consumer, consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.contrib import sentry as outbox_sentry
@@ -24,6 +25,8 @@ pytestmark = pytest.mark.slow
 
 __all__ = ["shop"]
 
+LOCAL = {"PUBLISHERS": {"default": {"BACKEND": LOCAL_PUBLISHER}}}
+
 customer = ContextVar("customer", default="nobody")
 
 
@@ -36,7 +39,7 @@ def test_a_customer_does_not_stick_to_the_next_event(shop, settings, way, has_ap
         customer.set("ada")
         sentry_sdk.set_user({"id": "ada"})
 
-    settings.OUTBOX = {"local": {}, "wake-ups": shop.outbox}.get(way, SETTINGS)
+    settings.OUTBOX = {"local": LOCAL, "wake-ups": shop.outbox}.get(way, SETTINGS)
     with initialised() as sentry:
         if not has_app:
             outbox_sentry.uninstall()

@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
+from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import Consumer, Mode, Processed, consumer, process_once, sessions
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import Ack, RetryLater
@@ -22,6 +23,8 @@ from tests.support.threads import wait_until
 from tests.testapp.models import LedgerEntry
 
 __all__ = ["shop"]
+
+LOCAL = {"PUBLISHERS": {"default": {"BACKEND": LOCAL_PUBLISHER}}}
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +87,7 @@ def test_the_lock_of_a_failed_handler_ends_before_the_next_handler(shop, setting
             assert ask("lock", name)
             violate()
 
-    settings.OUTBOX = {"local": {}, "wake-ups": shop.outbox}.get(way, SETTINGS)
+    settings.OUTBOX = {"local": LOCAL, "wake-ups": shop.outbox}.get(way, SETTINGS)
     send(1, 2, 3)
     if way in ("local", "wake-ups"):
         with borrowed_connection("default"):
