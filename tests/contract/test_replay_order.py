@@ -25,7 +25,7 @@ from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, to_the_end
 from tests.support.celery_shop import shop
 from tests.support.databases import on_every_database
-from tests.support.origins import Own, origin
+from tests.support.origins import origin
 from tests.support.stored_calls import run
 from tests.support.threads import Worker
 
@@ -236,7 +236,7 @@ def test_after_a_brokers_loss_it_gets_all_events_in_order(database, outbox_setti
     assert handled == [1, 3]
 
 
-@pytest.mark.parametrize("origin", [Own], indirect=True)
+@pytest.mark.parametrize("origin", ["own"], indirect=True)
 def test_a_replay_to_all_goes_before_an_event_that_no_relay_has_published(project):
     project.send(1, 2)
     project.deploy()
@@ -248,7 +248,7 @@ def test_a_replay_to_all_goes_before_an_event_that_no_relay_has_published(projec
     assert project.finish() == [1, 2, 3]
 
 
-@pytest.mark.parametrize("origin", [Own], indirect=True)
+@pytest.mark.parametrize("origin", ["own"], indirect=True)
 def test_an_event_can_be_cancelled_while_it_is_moved(project, monkeypatch):
     project.send(1)
     project.deploy()

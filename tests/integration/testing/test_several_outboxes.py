@@ -6,6 +6,7 @@ import pytest
 from django.db import connections
 
 from django_outbox import current_outbox, enqueue, using_outbox
+from django_outbox.conf import LOCAL_PUBLISHER
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import ProcessedMessage
@@ -16,6 +17,7 @@ from tests.support.tables import empty_tables
 from tests.testapp.models import LedgerEntry
 
 OTHER = "sqlite"
+LOCAL = {"PUBLISHERS": {"default": {"BACKEND": LOCAL_PUBLISHER}}}
 pytestmark = [
     pytest.mark.slow,
     needs_postgresql,
@@ -30,7 +32,7 @@ FAULTS = [
 ]
 
 
-@pytest.fixture(params=[{}, SETTINGS], ids=["local", "deliveries"])
+@pytest.fixture(params=[LOCAL, SETTINGS], ids=["local", "deliveries"])
 def both(request, settings):
     if connections["default"].vendor in ("sqlite", "mongodb"):
         pytest.skip("The default database must be an SQL server.")
