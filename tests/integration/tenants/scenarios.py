@@ -3,7 +3,6 @@
 import io
 import json
 import os
-from contextlib import suppress
 from datetime import timedelta
 from uuid import uuid4
 
@@ -240,25 +239,26 @@ def story():
 
     same, rows = uuid4(), {}
     with isolated_registry():
-        consumer("order.placed", name="picky")(only_acme)
+        consumer("order.placed", name="notes")(only_acme)
         for name in NAMES:
             with tenant(name), transaction.atomic(using=outbox_alias()):
                 rows[name] = enqueue("order.placed", {"text": name}, message_id=same)
-        with suppress(CommandError):  # The message of beta fails.
-            relay()
+        relay()
         for name, progress in zip(NAMES, ("handled", "retrying"), strict=True):
             is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
             with tenant(None if is_shared else name):
                 row = with_state(OutboxMessage.objects.filter(pk=rows[name].pk)).get()
                 found = story_of(row, outbox_alias()).receivers
-                [picky] = [each for each in found if each.name == "picky"]
-                assert picky.progress == progress
-                assert (picky.failure is not None) == (name == "beta")
-                if picky.failure:
-                    assert "not for beta" in traceback_in(picky.failure)
+                [notes] = [each for each in found if each.name == "notes"]
+                assert notes.progress == progress
+                assert (notes.failure is not None) == (name == "beta")
+                if notes.failure:
+                    assert "not for beta" in traceback_in(notes.failure)
                 row.delete()
-    with tenant("beta"):
-        apps.get_model("django_outbox", "StoredFailure").objects.all().delete()
+    for name in NAMES:
+        with tenant(name):
+            Delivery.objects.all().delete()
+            apps.get_model("django_outbox", "StoredFailure").objects.all().delete()
 
 
 def one_worker():
@@ -290,6 +290,7 @@ def pruning():
     for name in NAMES:
         with tenant(name):
             OutboxMessage.objects.update(published_at=long_ago)
+            Delivery.objects.update(finished_at=long_ago)
             ProcessedMessage.objects.update(processed_at=long_ago)
             due |= set(OutboxMessage.objects.values_list("headers__outbox-tenant", "message_id"))
             if "acme" in connections:
