@@ -440,7 +440,9 @@ def relay_without_hook():
     run("outbox_relay", "--once", "--database", "acme")
     assert ProcessedMessage.objects.using("acme").count() == 1
     assert not ProcessedMessage.objects.using("default").exists()
-    OutboxMessage.objects.using("acme").update(published_at=timezone.now() - timedelta(days=900))
+    long_ago = timezone.now() - timedelta(days=900)
+    OutboxMessage.objects.using("acme").update(published_at=long_ago)
+    Delivery.objects.using("acme").update(finished_at=long_ago)
     run("outbox_prune", "--database", "acme")
     assert not OutboxMessage.objects.using("acme").exists()
 
