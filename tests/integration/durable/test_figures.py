@@ -41,7 +41,9 @@ def relayed_late(kind, **columns):
     [message] = delivered(**columns)
     OutboxMessage.objects.filter(pk=message.pk).update(available_at=timezone.now() - HOUR * 2)
     if kind == "consumer":
-        own = Destination.objects.get_or_create(name="shop.mail")[0]
+        own, _ = Destination.objects.get_or_create(
+            name="shop.mail", defaults={"patterns": ["order.*"]}
+        )
         rows = Delivery.objects.filter(message_id=message.message_id)
         rows.update(destination=own, topic="order.placed", queue="")
 
