@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from django_outbox import Event, enqueue, enqueue_many
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.outcomes import Totals
@@ -21,6 +21,7 @@ from tests.support.databases import on_databases, on_every_database, on_postgres
 from tests.support.relay_children import rabbitmq_outbox, relay_process
 from tests.support.threads import Worker, wait_until
 from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
 
 __all__ = ["workers"]
 
@@ -71,6 +72,42 @@ def test_a_relay_killed_in_the_middle_of_a_window_loses_nothing(database, rabbit
     assert set(arrived) == {row.message_id for row in sent}
     twice = sum(count - 1 for count in arrived.values())
     assert twice <= unsettled
+
+
+def test_a_relay_without_settings_that_is_killed_in_a_handler_has_each_effect_once_and_in_order(
+    database, workers, settings
+):
+    def send(invoice, payload):
+        with transaction.atomic():
+            return str(
+                enqueue("invoice.issued", payload, aggregate=("invoice", invoice)).message_id
+            )
+
+    def booked():
+        return list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True))
+
+    settings.OUTBOX = {}
+    hangs_once = {"do": "wait to be killed", "until": 2}
+    first, interrupted, *later = [send(1, payload) for payload in ({}, hangs_once, {}, {})]
+    relay = workers.outbox_relay({})
+    workers.diary.wait_for("waiting", interrupted)
+    relay.kill()
+    assert booked() == [first]
+
+    # The new relay handles another aggregate, but nothing overtakes the interrupted event.
+    relay.restart()
+    other = send(2, {})
+    workers.diary.wait_for("handled", other)
+    assert booked() == [first, other]
+
+    # Skip the wait for the killed process's leases.
+    leased = Delivery.objects.open().exclude(lease_expires_at=None)
+    leased.update(lease_expires_at=Now(), available_at=Now())
+    workers.diary.wait_for("handled", later[-1])
+    assert relay.stop() == 0
+    assert booked() == [first, other, interrupted, *later]
+    assert [each["attempt"] for each in workers.diary.entries("handling", interrupted)] == [1, 2]
+    assert not Delivery.objects.open().exists()
 
 
 def test_a_relay_that_is_stopped_exits_with_0_and_leaves_no_lease(database, rabbitmq, tmp_path):

@@ -101,6 +101,9 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
             _leaked.append(b"x" * order["megabytes"] * 2**20)
         case "wait":
             wait_for_file(Path(order["file"]))
+        case "wait to be killed":
+            note("waiting", message)
+            never_return()
         case "wait and raise":
             wait_for_file(Path(order["file"]))
             raise ValueError(order.get("name"))
