@@ -74,8 +74,8 @@ def test_it_reads_from_the_publisher_that_is_named_and_serves_its_metrics(
     database: Database, group: Group, workers: Workers, tmp_path: Path
 ) -> None:
     Balance.objects.create(account="sales")
-    local = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
-    outbox = {"PUBLISHERS": {"default": local, "theirs": group.outbox["PUBLISHERS"]["default"]}}
+    own = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
+    outbox = {"PUBLISHERS": {"default": own, "theirs": group.outbox["PUBLISHERS"]["default"]}}
     alive, port = tmp_path / "alive", free_port()
     group.publish(message := order(1, amount=1))
     consumer = workers.outbox_consume(

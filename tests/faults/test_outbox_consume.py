@@ -463,7 +463,8 @@ def test_it_says_what_it_does_where_the_project_configures_no_logging(database, 
 
 @pytest.mark.full
 def test_a_missing_topology_is_said_at_once(database, rabbitmq, workers):
-    outbox = {"TOPOLOGY": {"URL": rabbitmq.url, "EXCHANGE": "nobody.made.it"}}
+    queues = {"nobody.made.it": {"BINDINGS": ["#"], "NEEDS_ORDER": False}}
+    outbox = {"TOPOLOGY": {"URL": rabbitmq.url, "EXCHANGE": "nobody.made.it", "QUEUES": queues}}
     consumer = workers.outbox_consume(outbox, "--queue", "nobody.made.it")
     wait_until(lambda: not consumer.is_alive, "the consumer has ended")
     assert "manage.py outbox_topology" in consumer.text

@@ -89,14 +89,14 @@ def test_a_broken_task_is_told_once_by_each_process_and_counted(called: Any) -> 
 
 
 @pytest.mark.full
-def test_a_broken_handler_of_the_local_publisher_is_told_once_and_counted(
+def test_a_broken_handler_in_a_relay_is_told_once_and_counted(
     database: Database, workers: Workers
 ) -> None:
     with transaction.atomic():
         for _ in range(COUNT):
             enqueue("invoice.issued", {"do": "raise", "name": "Ada"})
-    relay = workers.outbox_relay({"MAX_ATTEMPTS": 3, "BACKOFF_CAP": 0.1, "BACKOFF_BASE": 0.1})
-    wait_until(lambda: OutboxMessage.objects.dead().count() == COUNT, "all are given up")
+    relay = workers.outbox_relay({"CONSUMERS": {"BACKOFF_CAP": 0.1, "BACKOFF_BASE": 0.1}})
+    wait_until(lambda: Delivery.objects.dead().count() == COUNT, "all are given up")
     relay.stop()
     assert len(lines(relay, "in misbehave")) == 1
     assert len(lines(relay, "builtins.ValueError")) < 15
