@@ -15,7 +15,7 @@ __all__ = ["woken", "workers"]
 
 OTHERS = """
     contents active_requests reserved_requests task_consumer pool_cls num_processes consume_from
-    _delivered _q_for_pri create_task_handler strategies current_process_index should_terminate
+    _delivered _q_for_pri create_task_handler strategies current_process_index
     _live_receivers resolve_all query_router channel_errors _should_have_exited
 """
 
@@ -45,7 +45,7 @@ def test_events_are_handled_and_each_name_is_logged(woken, tmp_path, packages, n
 
 
 def test_a_worker_with_durable_tasks_exits_and_names_the_version(woken, tmp_path):
-    names = "_loc __trace__ hybrid_to_proto2 _announce_revoked task_buckets"
+    names = "_loc __trace__ hybrid_to_proto2 _announce_revoked task_buckets should_terminate"
     rename(tmp_path, "celery", names)
     woken.outbox["CELERY"]["DURABLE"] = ["#"]
     log, path = tmp_path / "worker.log", python_path(tmp_path, Path(__file__).parents[2])

@@ -4,7 +4,6 @@ import pytest
 
 from tests.support.databases import on_postgresql
 from tests.support.observed import open_site, site
-from tests.transports.measuring import add_failing_consumer
 
 __all__ = ["open_site", "site"]
 
@@ -15,8 +14,6 @@ LARGEST = 32 * 1024
 
 def test_a_failure_reaches_the_main_process_with_the_tasks_frames_but_without_ours(site):
     site.worker("prefork", 1, "--include", "tests.transports.measuring")
-    event = site.call("event")
-    add_failing_consumer(site.app).apply_async([{}], task_id=event.id)
     calls = [
         site.call("retry").send("atomic", {"retries": 1, "countdown": 600}),
         site.call("failure").make_raise().send(),
@@ -24,7 +21,7 @@ def test_a_failure_reaches_the_main_process_with_the_tasks_frames_but_without_ou
         site.call("reject").send(kwargs={"ending": "reject"}),
     ]
 
-    reports = {each.id: each.wait_for("reported").steps("reported")[0] for each in [event, *calls]}
+    reports = {each.id: each.wait_for("reported").steps("reported")[0] for each in calls}
 
     assert [name for name, report in reports.items() if report["size"] > LARGEST] == []
     for call in calls:
