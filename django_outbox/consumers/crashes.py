@@ -24,7 +24,6 @@ from django_outbox.consumers.inbox import InboxTable, inbox_alias, inbox_for, in
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import MessageInProgress, RejectMessage
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
@@ -53,12 +52,6 @@ class AttemptRecord:
 
     It is stored in the ``consumer`` column of the inbox row that records the attempt.
     """
-    is_kept: bool = False
-    """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
-
-    Workers that cannot flush their acknowledgements need this. Otherwise, a message whose
-    acknowledgement was lost would repeat the same attempt.
-    """
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         """Look for an earlier attempt that started but did not finish.
@@ -79,7 +72,7 @@ class AttemptRecord:
 
     def _unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         attempt = self._recorded_attempt()
-        if not attempt or (self.is_kept and attempt < self.message.attempt):
+        if not attempt:
             return None
         # Check the locks first. If another worker commits between the two checks, the second one
         # sees it.
@@ -91,8 +84,7 @@ class AttemptRecord:
         if is_locked or (attempt >= max_attempts and self._may_be_running(missing)):
             reason = "another worker may still be processing the message"
             return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
-        if not self.is_kept:
-            self._delete()
+        self._delete()
         return attempt, PROCESS_ENDED
 
     @contextmanager
@@ -151,9 +143,6 @@ class AttemptRecord:
     def _add(self, attempt: int) -> None:
         with suppress(DatabaseError, MessageInProgress):
             InboxTable(self._alias).add(self.name[:100], self._row(attempt))
-            if self.is_kept:
-                earlier = self._rows.filter(sequence__lt=attempt)
-                earlier.update(sequence=attempt, processed_at=DatabaseNow())
 
     def _row(self, attempt: int) -> dict[str, object]:
         return {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -107,15 +106,3 @@ def test_in_seen_mode_an_unfinished_last_attempt_counts_as_crashed_after_the_bro
     assert found[1].failure is Failure.POSTPONED
     ProcessedMessage.objects.update(processed_at=DatabaseNow() - timedelta(minutes=31))
     assert record.unfinished(3) == (3, ENDED)
-
-
-@on_every_database
-def test_a_new_attempt_renews_the_timestamp_of_a_kept_attempt_record(database: Database) -> None:
-    ledger = Consumer(name="ledger", handler=ignore, mode=Mode.SEEN)
-    record = replace(record_of(replace(received(), attempt=3), ledger), is_kept=True)
-    leave_behind(record, 2)
-    ProcessedMessage.objects.update(processed_at=DatabaseNow() - timedelta(minutes=31))
-    with record.recorded(3):
-        found = record.unfinished(3)
-    assert found is not None
-    assert found[1].failure is Failure.POSTPONED
