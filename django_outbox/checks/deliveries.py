@@ -126,8 +126,10 @@ def _without_deliveries(
 def _bypasses_deliveries(consumer: Consumer, pattern: str) -> bool:
     from django_outbox.operations.receivers import may_come_without_delivery
 
+    # A service that only reads a broker's queue names no publisher, so the default says nothing about it.
+    is_routed = not outbox_settings().relay_handles_deliveries and is_only_on_database(pattern)
     try:
-        return not is_only_on_database(pattern) and may_come_without_delivery(consumer, pattern)
+        return not is_routed and may_come_without_delivery(consumer, pattern)
     except ImproperlyConfiguredOutbox, ImportError:  # Other checks report it.
         return False
 

@@ -57,6 +57,7 @@ from django_outbox.management.process import (
 from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.observers import untraced
 from django_outbox.operations.deploying import refuse_to_start
+from django_outbox.operations.receivers import broker_queues
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay.creating import create_relay
 from django_outbox.relay.health import LivenessFile
@@ -441,6 +442,8 @@ def _uses_database(options: Mapping[str, Any]) -> bool:
     aliases = [each for each in database_publishers() if each != DURABLE_TASKS]
     publisher = options["publisher"]
     if not options["queue"]:
+        if not publisher and outbox_settings().relay_handles_deliveries and broker_queues():
+            aliases.remove("default")  # A service that only reads a broker has not chosen it.
         # A project whose only deliveries are webhooks has no broker to receive from either.
         only_relays = options["relay"] and {*delivering_publishers(outbox_settings())} - {
             DURABLE_TASKS

@@ -44,3 +44,12 @@ def test_a_publisher_that_brings_the_consumer_nothing_is_no_reason(outbox_settin
         consumer("#", name="ledger", max_rate="5/s")(print)
         found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
     assert "django_outbox.E221" not in found
+
+
+def test_the_default_publisher_does_not_hide_a_queue(settings):
+    queues = {"ledger": {"CONSUMERS": ["ledger"], "NEEDS_ORDER": False}}
+    settings.OUTBOX = {"TOPOLOGY": {"QUEUES": queues}}
+    with isolated_registry():
+        consumer("#", name="ledger", max_rate="5/s", on_give_up=lambda message, cause: None)(print)
+        found = {each.id for each in checks.run_checks(tags=["django_outbox"])}
+    assert {"django_outbox.E220", "django_outbox.E221"} <= found

@@ -11,11 +11,11 @@ import pytest
 from django.test import override_settings
 
 from django_outbox import enqueue
+from django_outbox.brokers.celery.events.arrivals import arrival_of
 from django_outbox.brokers.celery.events.format import ARGS_REPR
 from django_outbox.brokers.rabbitmq.dead_letters import _letter, _taken, dead_letter_id
 from django_outbox.brokers.rabbitmq.frames import parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.celery.events.arrivals import arrival_of
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.event_types import event_type, upcasts

@@ -385,6 +385,13 @@ def test_outbox_consume_refuses_invalid_options(arguments, named):
         call_command("outbox_consume", "--once", *arguments, stderr=StringIO())
 
 
+def test_a_service_that_only_reads_a_broker_must_name_its_queue(settings):
+    consumer("order.#", name="ledger")(book)
+    settings.OUTBOX = {"TOPOLOGY": {"QUEUES": {"ledger": {"CONSUMERS": ["ledger"]}}}}
+    with pytest.raises(CommandError, match="pass --queue"):
+        call_command("outbox_consume", "--once", stderr=StringIO())
+
+
 def test_a_batch_of_one_aggregate_needs_only_one_grace_period():
     consumer("order.*", name="ledger", batch=10)(lambda messages: None)
     send(1, 2, 3, aggregate="7"), fan_out()
