@@ -70,7 +70,9 @@ def test_no_event_is_lost_or_overtaken(tmp_path, rabbitmq_node):
         project.run(pay(range(2, 30)), relay)
 
         project.env["MOVED"] = "1"
-        project.run("$ outbox_topology", SCRIPT.replace('"ledger', f'"{queue}'))
+        refusal = project.run("$ outbox_topology", consume, fails=True)
+        assert "still has 29 messages" in refusal
+        project.run(SCRIPT.replace('"ledger', f'"{queue}'))
 
         numbers = booked(project.run(pay(range(30, 40)), relay, consume))
         assert sorted(numbers) == list(range(1, 40))

@@ -28,12 +28,14 @@ from django_outbox.brokers.rabbitmq.topology import (
     Topology,
     configured_connection,
     declare_wait_queues,
+    left_unpartitioned,
     topology,
 )
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Prefetch
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage
+from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
@@ -351,6 +353,8 @@ class RabbitMQSource(Source):
 
     def _subscribe(self) -> Subscription:
         self._choose_prefetch()
+        if not self._has_received:
+            self._refuse_to_overtake()
         queues = self.queues.values()
         for queue in map(self._options.topology.work_queue, self.queues):
             # outbox_topology creates no wait queues for the durable inbox.
@@ -368,6 +372,20 @@ class RabbitMQSource(Source):
             bindings=[binding for _, binding in self._to_bind],
         )
         return self._subscription
+
+    def _refuse_to_overtake(self) -> None:
+        """Refuse to read partitions while earlier events wait in the queue that they have replaced."""
+        for queue in {it.name: it for it in self.queues.values() if it.is_ordered}.values():
+            try:
+                number = left_unpartitioned(queue, self._options.connection)
+            except BrokerUnavailable as error:
+                raise SourceUnavailable(str(error)) from None
+            if number:
+                raise SourceMisconfigured(
+                    f"The queue {queue.name!r} has partitions now, but its former queue of that name still"
+                    f" has {message_count_text(number)}, which nothing would read. Move them to the partitions"
+                    " and delete that queue, as docs/howto/rabbitmq.md describes."
+                )
 
     def _unsubscribe(self) -> None:
         if self._subscription:
