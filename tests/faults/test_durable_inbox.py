@@ -243,6 +243,7 @@ def test_events_wait_for_a_task_that_is_deployed_later(receiver):
     ids = receiver.sender.send(foreign(topic="refund.issued"))
     ids += receiver.sender.send(foreign(topic="refund.issued"), task="named")
     wait_until(lambda: Delivery.objects.count() == 2, "both wait")
+    worker.wait_for_line("wait for the task 'named', which this worker does not know")
     worker.stop()
     task = json.dumps({"name": "refunds", "topics": ["refund.*"]})
     receiver.worker(CHILD_TASK=task, CHILD_NAMED="named")

@@ -19,11 +19,13 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery.events.dead_letters import NEEDS_SQL
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.causes import Cause
 from django_outbox.celery_workers.events.earlier_letters import earlier_letters, outlines_of
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import is_registered
 from django_outbox.databases.connection_cache import shared_connection, tenants_connection
 from django_outbox.databases.errors import (
     is_lock_timeout,
@@ -105,6 +107,7 @@ class Intake[M: Unacknowledged](ABC):
         self._refused: list[_Refused] = []
         """The messages that must become dead letters."""
         self._dead_letters_at = -inf
+        self._unknown_tasks: set[str] = set()
 
     @property
     def has_work(self) -> bool:
@@ -150,6 +153,19 @@ class Intake[M: Unacknowledged](ABC):
                 received.ack()
             else:
                 self._unstored.append(_Unstored(received, arrival))
+                self._report_unknown(arrival.consumer)
+
+    def _report_unknown(self, task: str) -> None:
+        """Warn once of a task that the code lacks, before somebody replays its events under a new name."""
+        if task and task not in self._unknown_tasks and not is_registered(task):
+            self._unknown_tasks.add(task)
+            logger.warning(
+                "Events of the queue %r wait for the task %r, which this worker does not know. Deploy it."
+                " If it was renamed, give it its old name as consumer_name, or a replay would repeat its effects.",
+                self.queue,
+                task,
+                extra={"event": "task_awaited", "queue": self.queue, "consumer": task},
+            )
 
     def _add_refused(self, refusal: _Refused) -> None:
         if outline := self._outline_of(refusal.received):
