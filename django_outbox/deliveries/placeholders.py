@@ -25,7 +25,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
 
-_REASON: Final = "the reader could not store it, so it is the dead letter {} of the queue {!r}"
+_REASON: Final = "it keeps the place of the dead letter {} of the queue {!r}, which was not stored"
 #: Filters for the placeholders among deliveries.
 IS_DEAD: Final = Q(status=DeliveryStatus.DEAD, last_cause=Cause.NOT_STORED.value)
 IS_DISCARDED: Final = Q(status=DeliveryStatus.DISCARDED, last_cause=Cause.NOT_STORED.value)
