@@ -18,6 +18,7 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RejectMessage
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.relay.loop import Relay
+from django_outbox.tenants import tenant_of
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, states
@@ -25,6 +26,7 @@ from tests.support.receiving import foreign
 from tests.support.registries import forget_event_type
 from tests.support.stored_calls import run
 from tests.support.storing_worker import worker
+from tests.support.tenants import HOOK, tenant
 
 __all__ = ["shop", "worker"]
 
@@ -119,6 +121,22 @@ def test_a_call_is_not_acknowledged_unless_it_is_stored(worker, ledger, monkeypa
     assert not message.acknowledged
     assert "deliveries_held" in [getattr(each, "event", "") for each in caplog.records]
     assert not StoredDeadLetter.objects.exists()
+
+
+def test_a_tenant_whose_database_is_down_holds_up_no_other(worker, ledger, settings, monkeypatch):
+    def store(inbox, arrivals, store=DurableInbox.store):
+        if tenant_of(arrivals[0].message) == "acme":
+            raise OperationalError
+        return store(inbox, arrivals)
+
+    settings.OUTBOX_TENANTS = HOOK
+    monkeypatch.setattr(DurableInbox, "store", store)
+    for name in ("acme", "acme", "beta"):
+        with tenant(name):
+            ledger.delay({"n": 1})
+    messages = worker.read()
+    worker.read()  # It tries again.
+    assert [each.acknowledged for each in messages] == [False, False, True]
 
 
 # What a stored call cannot do.

@@ -191,6 +191,7 @@ def test_while_the_database_is_down_events_wait_and_use_no_attempt(called):
         database.refuse()
         ids += called.call(*events(19))  # More than the worker prefetches.
         worker.wait_for_line(HOLDING)
+        wait_until(lambda: not called.waiting(called.events), "they hold up no other message")
         database.accept()
         assert_each_takes_effect_once(called, worker, ids)
     assert called.booked() == ids

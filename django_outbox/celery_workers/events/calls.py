@@ -33,12 +33,16 @@ from django_outbox.databases import main_alias
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.operations.dead_letters.mover import keep_call
+from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import RawLetter
 from django_outbox.transports.headers import dead_letter_headers
 
 #: In a burst, so many messages are fetched beyond the prefetch limit, for so many seconds, and stored together.
 _BATCH: Final = 200
 _LINGER: Final = 0.05
+#: While messages cannot be stored, so many with so many bytes are held beyond that limit, so that other work goes on.
+_MOST_HELD: Final = 10_000
+_MOST_BYTES: Final = 64 * 1024 * 1024
 #: The seconds after which a failed step is repeated.
 _AGAIN: Final = 1.0
 #: The seconds between two looks at the messages that are still unacknowledged.
@@ -83,6 +87,16 @@ class _CallIntake(Intake[_Held]):
         self._app = app
         self._driver = driver
 
+    def work(self) -> None:
+        """If a tenant's events cannot be stored, let those of the other tenants go first."""
+        __traceback_hide__ = True
+        first = [tenant_of(each.arrival.message) for each in self._unstored[:1]]
+        try:
+            super().work()
+        except Exception:
+            self._unstored.sort(key=lambda each: tenant_of(each.arrival.message) in first)
+            raise
+
     def _arrival_of(self, received: _Held) -> Arrival | None:
         return received.call.arrival(self._app)
 
@@ -120,6 +134,8 @@ class StoresCalls(bootsteps.StartStopStep):
         self._consumer = consumer
         self._driver = consumer.app.connection_for_read().transport.driver_type
         self._held: set[_Held] = set()
+        self._bytes = 0
+        """The size of the bodies in ``_held``."""
         self._delayed: dict[_Held, Any] = {}
         """The messages whose ``eta`` has not come, with their timers."""
         self._new = deque[_Held | None]()
@@ -140,6 +156,7 @@ class StoresCalls(bootsteps.StartStopStep):
             timer.cancel()
         self._delayed.clear()
         self._held.clear()
+        self._bytes = 0
         self._new.append(None)
 
     def shutdown(self, consumer: Any) -> None:
@@ -173,6 +190,7 @@ class StoresCalls(bootsteps.StartStopStep):
             self._return_room(held)
             held.received_at = monotonic()
         self._held.add(held)
+        self._bytes += len(held.call.body)
         task_id = str(held.headers.get("id"))
         seconds_left = _seconds_until(held, "expires")
         if task_id in state.revoked or (seconds_left is not None and seconds_left < 0):
@@ -184,10 +202,19 @@ class StoresCalls(bootsteps.StartStopStep):
             self.settle(held, held.message.ack)
         else:
             is_burst = len(self._held) > 1
-            if is_burst and len(self._held) < _BATCH and not any(self.problems.values()):
+            most = _MOST_HELD if any(self.problems.values()) else _BATCH
+            if is_burst and self._holds_less(most):
                 self.make_room(held)
             self._new.append(held)
             self._run(self._store, "store", _LINGER if is_burst else 0.0)
+
+    def _holds_less(self, most: int) -> bool:
+        return len(self._held) < most and self._bytes < _MOST_BYTES
+
+    def _let_others_pass(self) -> None:
+        if self._holds_less(_MOST_HELD):
+            for held in self._held:
+                self.make_room(held)
 
     def make_room(self, held: _Held) -> None:
         """Raise the prefetch limit while this message is held, so that it takes no other message's place."""
@@ -204,6 +231,7 @@ class StoresCalls(bootsteps.StartStopStep):
         """Acknowledge or requeue the message, unless the broker has already taken it back."""
         if held in self._held:
             self._held.remove(held)
+            self._bytes -= len(held.call.body)
             self._return_room(held)
             with suppress(*compat.connection_errors(self._consumer)):  # Celery notices it too.
                 answer()
@@ -250,9 +278,12 @@ class StoresCalls(bootsteps.StartStopStep):
             intake.work()
         except Exception as error:  # Whatever it is, the messages stay unacknowledged.
             self._report(intake.queue, describe(error, intake.outbox))
+            self.keeper.in_main_loop(self._let_others_pass)
             return _AGAIN
+        if intake.has_work:  # It may be that of a tenant whose problem lasts.
+            return 0.0
         self._report(intake.queue, intake.dead_letter_problem)
-        return 0.0 if intake.has_work else None
+        return None
 
     def _report(self, queue: str, problem: str) -> None:
         if problem and problem != self.problems.get(queue):
