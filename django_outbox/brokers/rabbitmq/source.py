@@ -375,14 +375,14 @@ class RabbitMQSource(Source):
 
     def _refuse_to_overtake(self) -> None:
         """Refuse to read partitions while earlier events wait in the queue that they have replaced."""
-        for queue in {it.name: it for it in self.queues.values() if it.is_ordered}.values():
+        for queue in {it.name for it in self.queues.values() if it.is_ordered}:
             try:
                 number = left_unpartitioned(queue, self._options.connection)
             except BrokerUnavailable as error:
                 raise SourceUnavailable(str(error)) from None
             if number:
                 raise SourceMisconfigured(
-                    f"The queue {queue.name!r} has partitions now, but its former queue of that name still"
+                    f"The queue {queue!r} has partitions now, but its former queue of that name still"
                     f" has {message_count_text(number)}, which nothing would read. Move them to the partitions"
                     " and delete that queue, as docs/howto/rabbitmq.md describes."
                 )

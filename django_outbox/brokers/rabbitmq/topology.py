@@ -618,13 +618,13 @@ def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
     return not is_replaced and any(_is_in_use(name, broker) for name in queue.names)
 
 
-def left_unpartitioned(queue: WorkQueue, options: ConnectionOptions) -> int:
+def left_unpartitioned(queue: str, options: ConnectionOptions) -> int:
     """Return how many messages wait in the queue that a partitioned one was before it had partitions.
 
     :raises BrokerUnavailable: If RabbitMQ is unreachable.
     """
     with closing(AskingConnection(options, "outbox_topology")) as connection:
-        answer = connection.ask_for_queue(queue.name, passive=True)
+        answer = connection.ask_for_queue(queue, passive=True)
     return 0 if isinstance(answer, CloseReason) else int(answer.method.message_count)
 
 
