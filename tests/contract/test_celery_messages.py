@@ -26,7 +26,7 @@ from tests.support.receiving import foreign
 from tests.support.registries import forget_event_type
 from tests.support.stored_calls import run
 from tests.support.storing_worker import worker
-from tests.support.tenants import HOOK, tenant
+from tests.support.tenants import HOOK, retire, tenant
 
 __all__ = ["shop", "worker"]
 
@@ -137,6 +137,22 @@ def test_a_tenant_whose_database_is_down_holds_up_no_other(worker, ledger, setti
     messages = worker.read()
     worker.read()  # It tries again.
     assert [each.acknowledged for each in messages] == [False, False, True]
+
+
+def test_a_deleted_tenants_call_does_not_run_in_a_new_one_of_that_name(
+    shop, worker, ledger, settings
+):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        ledger.delay({"n": 1})
+    retire("acme")
+    with tenant("acme"):
+        task_id = ledger.delay({"n": 2}).id
+        ledger.apply_async([{"n": 2}], task_id=task_id)
+    worker.read()
+    shop.work()
+    assert booked() == [2]
+    assert not StoredDeadLetter.objects.exists()
 
 
 # What a stored call cannot do.

@@ -175,7 +175,9 @@ class ConsumerMixin:
                     " sent. Call the task without it, and let its handler start the next step."
                 )
         if (tenant := current_tenant()) is not None:
-            options["headers"] = {TENANT_HEADER: tenant, **(options.get("headers") or {})}
+            # The time keeps the call from a later tenant with the same name.
+            own = {TENANT_HEADER: tenant, "ce-time": datetime.now(UTC).isoformat()}
+            options["headers"] = {**own, **(options.get("headers") or {})}
         parent: Any = super()
         return parent.apply_async(*args, **options)
 
