@@ -11,14 +11,14 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.databases import outbox_alias
 from django_outbox.foundation.orm.tenancy import confined_tenant
-from django_outbox.models import WakeUpCount
+from django_outbox.models import ReceivedSeries
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.missing_events import advice_for, dismiss, missing_events, summary_of
 
 
 def may_dismiss(admin: MessagesAdmin, request: HttpRequest) -> bool:
     """Return whether the user may discard messages, and the reports cannot concern other tenants."""
-    return admin.may(request, "discard") and confined_tenant(WakeUpCount) is None
+    return admin.may(request, "discard") and confined_tenant(ReceivedSeries) is None
 
 
 def dismiss_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -27,10 +27,10 @@ def dismiss_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         raise PermissionDenied
     queue = request.GET.get("queue", "")
     back = Links(admin.admin_site, request).page("dashboard")
-    losses = missing_events(outbox_alias()).get(queue, [])
-    total = str(sum(loss.number for loss in losses))
+    losses = missing_events(outbox_alias(), queue)
+    total = str(sum(loss.missing_count for loss in losses))
     if losses and request.POST.get("total") != total:
-        reports = [f"{summary_of(queue, loss)} {advice_for(queue, loss)}" for loss in losses]
+        reports = [f"{summary_of(loss)} {advice_for(loss)}" for loss in losses]
         context = {"title": _("Dismiss"), "reports": reports, "total": total, "back": back}
         return admin.respond(request, "confirm_dismiss.html", context)
     if losses:

@@ -151,8 +151,8 @@ class ActivityReport:
     """The ``ReaderState`` in a report of the transport ``durable-inbox``. Its ``error`` has the problem."""
     reader_for: float = 0.0
     """The seconds for which the reader has been in that state. ``running_for`` has those of its step."""
-    counts_events: bool = False
-    """Whether the senders' numbers are recorded, which a direct receiver does not do."""
+    has_series: bool = False
+    """Whether the senders' numbers are recorded, which only a reader does."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

@@ -305,6 +305,7 @@ def parse_selection(options: Mapping[str, Any], now: Callable[[], datetime]) -> 
         aggregate_type=type_,
         aggregate_id=id_,
         correlation_id=(options.get("correlation_id") or "").strip(),
+        numbers=options.get("numbers") or "",
         cause=options.get("cause") or "",
         location=options.get("location") or "",
     )

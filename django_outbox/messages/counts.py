@@ -1,96 +1,87 @@
-"""The header with which a sender numbers its messages. Its fields are in docs/reference/wire-format.md.
-
-A *run* is what one process sends to one queue for one tenant. If the broker does not confirm a message, a
-later one takes its number. So each number up to ``confirmed`` was in the queue before this message was sent.
-"""
+"""Sets of numbers, and the header that numbers an event. Its fields are in docs/reference/wire-format.md."""
 
 from __future__ import annotations
 
 import re
-import secrets
-from collections.abc import Mapping
-from math import log
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from django_outbox.context import fitted
 from django_outbox.messages.amqp import OWN_PREFIX
 
+#: A set of numbers, as ascending pairs of a first and a last number.
+type Ranges = Sequence[Sequence[int]]
+
 COUNT_HEADER: Final = f"{OWN_PREFIX}count"
-_FORMAT: Final = re.compile(r"([0-9a-f]{8})((?: \d{1,15}){5})((?: \d{1,15}:\d{1,11}){0,16})")
+#: The most ranges in a header.
+HEADER_RANGES: Final = 16
+_RANGES: Final = r"\d{1,15}(?:-\d{1,15})?(?:,\d{1,15}(?:-\d{1,15})?){0,199}"
+_HEADER: Final = re.compile(rf"(\d{{1,15}}) ([0-9a-f]{{12}}(?: \d{{1,15}}){{3}}(?: {_RANGES})?)")
+NAMED_NUMBERS: Final = re.compile(rf"([0-9a-f]{{12}}):({_RANGES})")
 
 
 class Count(NamedTuple):
-    """What a received message says about its run."""
+    """Events that were numbered together. The times are milliseconds since 1970, by the sender's clock."""
 
     source: str
-    is_redelivered: bool
-    run: str
-    ages: str
-    number: int
-    confirmed: int
-    is_in_turn: int
+    series: str
     started: int
-    sent: int
-
-    def enqueued_since(self, number: int) -> int:
-        """Return a time in seconds since 1970, before which no event from this number on was enqueued."""
-        pairs = (pair.split(":") for pair in self.ages.split())
-        return next((int(seconds) for last, seconds in pairs if int(last) >= number), 0)
-
-
-def count_in(headers: Mapping[str, Any], *, is_redelivered: bool) -> Count | None:
-    """Return the count of a received message, or None if it has no valid one."""
-    match = _FORMAT.fullmatch(str(headers.get(COUNT_HEADER)))
-    if match is None:
-        return None
-    run, numbers, ages = match.groups()
-    source = fitted(str(headers.get("ce-source")))
-    return Count(source, is_redelivered, run, ages, *map(int, numbers.split()))
+    numbered: int
+    highest: int
+    """The highest number that the series had given out before."""
+    confirmed: Ranges
+    """Numbers that the broker had confirmed before."""
+    numbers: Ranges
 
 
-class Run:
-    """Gives out the numbers of one run. It does no I/O, and is not safe for threads."""
+def counts_in(all_headers: Iterable[Mapping[str, Any]]) -> list[Count]:
+    """Return what the valid headers among those of received messages say."""
+    groups = defaultdict[tuple[str, str], list[tuple[int, int]]](list)
+    for headers in all_headers:
+        if match := _HEADER.fullmatch(str(headers.get(COUNT_HEADER))):
+            groups[str(headers.get("ce-source")), match[2]].append((int(match[1]), int(match[1])))
+    counts = []
+    for (source, text), numbers in groups.items():
+        series, *fields = text.split()
+        started, numbered, highest = map(int, fields[:3])
+        confirmed = read_ranges("".join(fields[3:]))
+        counts.append(
+            Count(fitted(source), series, started, numbered, highest, confirmed, union(numbers))
+        )
+    return counts
 
-    def __init__(self) -> None:
-        self._id = secrets.token_hex(4)
-        self._started = 0
-        self._highest = 0
-        self._unconfirmed: dict[int, None] = {}
-        """The keys are in ascending order."""
-        self._free: set[int] = set()
-        self._ages: list[tuple[int, int]] = []
 
-    def take(self, enqueued: float, now: float) -> tuple[int, str]:
-        """Return the number and the header of an event. The times are seconds since 1970."""
-        if self._free:
-            number = min(self._free)
-            self._free.remove(number)
-        else:
-            self._highest += 1
-            number = self._highest
-            self._unconfirmed[number] = None
-        self._started = self._started or int(enqueued * 1000)
-        confirmed = next(iter(self._unconfirmed)) - 1
-        is_in_turn = self._highest - confirmed == len(self._free) + 1
-        sent = int(max(now, enqueued) * 1000)
-        header = f"{self._id} {number} {confirmed} {is_in_turn:d} {self._started} {sent}"
-        header += "".join(f" {last}:{seconds}" for last, seconds in self._ages)
-        self._note_age(int(enqueued))
-        return number, header
+def union(*sets: Iterable[Sequence[int]]) -> list[list[int]]:
+    """Return the numbers that are in any of the sets, whose ranges may be empty or in any order."""
+    joined: list[list[int]] = []
+    for first, last in sorted((first, last) for each in sets for first, last in each):
+        if joined and first <= joined[-1][1] + 1:
+            joined[-1][1] = max(joined[-1][1], last)
+        elif first <= last:
+            joined.append([first, last])
+    return joined
 
-    def settle(self, number: int, *, is_confirmed: bool) -> None:
-        """Record whether the broker has confirmed the message with this number."""
-        if is_confirmed:
-            del self._unconfirmed[number]
-        else:
-            self._free.add(number)
 
-    def _note_age(self, enqueued: int) -> None:
-        """Keep about one pair for the last minute, one for 8 minutes, one for an hour, and so on."""
-        older = [pair for pair in self._ages if pair[1] < enqueued]
-        by_scale: dict[int, tuple[int, int]] = {}
-        for last, seconds in (*older, (self._highest, enqueued)):
-            scale = int(log(1 + (enqueued - seconds) / 8, 8))
-            _, earliest = by_scale.get(scale, (last, seconds))
-            by_scale[scale] = (last, earliest)
-        self._ages = list(by_scale.values())
+def without(numbers: Ranges, removed: Ranges) -> list[list[int]]:
+    """Return the numbers that are not in ``removed``."""
+    rest = []
+    for first, last in numbers:
+        start = first
+        for low, high in removed:
+            if low <= last and high >= start:
+                rest.append((start, low - 1))
+                start = high + 1
+        rest.append((start, last))
+    return union(rest)
+
+
+def ranges_text(numbers: Ranges) -> str:
+    """Return a text such as ``3,7-9``."""
+    return ",".join(f"{first}" if first == last else f"{first}-{last}" for first, last in numbers)
+
+
+def read_ranges(text: str) -> list[list[int]]:
+    """Return the numbers in a text such as ``3,7-9``."""
+    pairs = re.findall(r"(\d+)-?(\d*)", text)
+    return union((int(first), int(last or first)) for first, last in pairs)

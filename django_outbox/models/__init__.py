@@ -21,6 +21,7 @@ from django_outbox.models.inbox import (
     StoredResponse,
     StoredResponseQuerySet,
 )
+from django_outbox.models.numbers import ReceivedSeries, SentNumber, SentSeries
 from django_outbox.models.operations import (
     AuditedMessage,
     AuditEntry,
@@ -101,11 +102,14 @@ __all__ = [
     "ProcessedMessage",
     "ProcessedMessageQuerySet",
     "Quota",
+    "ReceivedSeries",
     "RelayProcess",
     "RelayProcessQuerySet",
     "RetiredTenant",
     "Schedule",
     "ScheduleTiming",
+    "SentNumber",
+    "SentSeries",
     "Status",
     "StoredDeadLetter",
     "StoredFailure",

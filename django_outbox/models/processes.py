@@ -152,14 +152,14 @@ class ConsumerProcess(models.Model):
 class WakeUpCount(models.Model):
     """A named time, such as a periodic job's last turn.
 
-    See turns.py, recreated_queues.py and gaps.py.
+    See turns.py and recreated_queues.py.
     """
 
     job = ExactCharField(max_length=255, primary_key=True)
     sent = models.BigIntegerField(default=0)
     arrived = models.BigIntegerField(default=0)
     sent_at = models.DateTimeField(db_default=DatabaseNow())
-    # JSON in ASCII. It is text, because a JSON column would change the order of the keys.
+    # Unused. The web processes of 0.10.0 read it during an upgrade.
     details = OptionalTextField(null=True, blank=True, editable=False)
 
     class Meta:

@@ -1,62 +1,92 @@
-"""Read, describe and dismiss the reports that events are missing in a stored queue."""
+"""Read, describe and dismiss the reports that events are missing in a queue, and find those events in the sender."""
 
 from __future__ import annotations
 
 import shlex
-from datetime import UTC, datetime
-from operator import methodcaller
+from functools import partial
 
+from django.db.models import Q, QuerySet
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.deliveries.gaps import Loss, SeenRow, merged, rows_with_gaps
-from django_outbox.models import OutboxMessage
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.gaps import edit_series, note_arrived
+from django_outbox.foundation.orm.tables import has_table
+from django_outbox.messages.counts import ranges_text, read_ranges
+from django_outbox.models import OutboxMessage, ReceivedSeries, SentNumber
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.inbox_retention import unseen_retention
 from django_outbox.tenants import current_tenant, sharing_tenant
 
 
-def missing_events(alias: str) -> dict[str, list[Loss]]:
-    """Return the losses of each stored queue."""
-    return {
-        queue: merged(it for seen in rows_with_gaps(queue, alias).values() for it in seen.losses)
-        for queue in outbox_settings().celery.receive_from
-    }
+def missing_events(alias: str, queue: str | None = None) -> list[ReceivedSeries]:
+    """Return the series that are reported, in one queue or in all."""
+    if not has_table(ReceivedSeries, alias):
+        return []
+    rows = ReceivedSeries.objects.using(alias).filter(is_reported=True).order_by("queue", "name")
+    return [row for row in rows if queue in (None, row.queue)]
 
 
 def dismiss(queue: str, alias: str, by: Actor | None = None) -> list[str]:
     """End the reports on the queue, and return a line for each. The audit log keeps their commands."""
     dismissed = []
-    for name, seen in rows_with_gaps(queue, alias).items():
-        for loss in seen.losses:
-            text = f"{summary_of(queue, loss)} Replay: {_replay_of(queue, loss)}"
-            with audited("consumers.dismiss_missing", text, by=by) as entry:
-                SeenRow(alias, name).write(methodcaller("dismiss", loss))
-                entry.count = loss.number
-            dismissed.append(f"Dismissed: {text}")
+    for row in missing_events(alias, queue):
+        text = f"{summary_of(row)} Replay: {_replay_of(row)}"
+        with audited("consumers.dismiss_missing", text, by=by) as entry:
+            edit_series(alias, queue, row.name, partial(note_arrived, numbers=row.missing))
+            entry.count = row.missing_count
+        dismissed.append(f"Dismissed: {text}")
     return dismissed
 
 
-def summary_of(queue: str, loss: Loss) -> str:
+def summary_of(row: ReceivedSeries) -> str:
     """Return the sentence that says which events are missing."""
     summary = _("Events from %(source)s are missing in the queue '%(queue)s', at least %(number)s.")
-    return summary % {"source": loss.source, "queue": queue, "number": loss.number}
+    return summary % {"source": row.source, "queue": row.queue, "number": row.missing_count}
 
 
-def advice_for(queue: str, loss: Loss) -> str:
+def advice_for(row: ReceivedSeries) -> str:
     """Return how to get the events, and how to end the problem."""
-    advice = _(
-        "The queue was purged, recreated or read by another program, or this database was restored."
-        " In the sender, run manage.py %(replay)s and then repeat it without --dry-run. If its tenants"
-        " have their own outboxes, put outbox_tenant --all before the command. A replay arrives after"
-        " newer events, and includes any whose discard this database has lost. It does not end this problem, so afterwards"
-        " run this here: manage.py %(dismissal)s"
+    if row.replay_filters:
+        cause = _("The broker lost them, or its retention deleted them before they were read.")
+        end = _("That does not end this problem, so afterwards run this here: manage.py %s")
+    else:
+        cause = _(
+            "The queue was purged, recreated or read by another program, they have expired, or this"
+            " database was restored."
+        )
+        end = _("Their arrival ends this problem. To do without them, run this here: manage.py %s")
+    replay = _(
+        "In the sender, run manage.py %s and then repeat it without --dry-run. If its tenants have"
+        " their own outboxes, put outbox_tenant --all before the command. The events arrive after newer ones."
     )
-    dismissal = ["outbox_consumers", "--dismiss-missing", queue]
+    dismissal = ["outbox_consumers", "--dismiss-missing", row.queue]
     if (tenant := current_tenant()) and not sharing_tenant(OutboxMessage):
         dismissal = ["outbox_tenant", "--name", tenant, *dismissal]
-    return advice % {"replay": _replay_of(queue, loss), "dismissal": shlex.join(dismissal)}
+    return f"{cause} {replay % _replay_of(row)} {end % shlex.join(dismissal)}"
 
 
-def _replay_of(queue: str, loss: Loss) -> str:
-    since = datetime.fromtimestamp(loss.enqueued_since, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return shlex.join(["outbox_replay", "--consumer", queue, "--since", since, "--dry-run"])
+def _replay_of(row: ReceivedSeries) -> str:
+    numbers = f"--consumer {shlex.quote(row.queue)} --numbers {row.name}:{ranges_text(row.missing)}"
+    return f"outbox_replay {row.replay_filters or numbers} --dry-run"
+
+
+def has_numbers(named: str) -> Q:
+    """Return a filter for the messages with numbers such as ``SERIES:3,7-9``, unless those have expired."""
+    series, _colon, text = named.partition(":")
+    ranges = Q(*(("number__range", each) for each in read_ranges(text)), _connector=Q.OR)
+    rows = SentNumber.objects.filter(ranges, ~_has_expired(), series=series)
+    return Q(message_id__in=rows.values("message_id"))
+
+
+def expired_numbers(alias: str) -> QuerySet[SentNumber] | None:
+    """Return the numbers that pruning deletes."""
+    if not has_table(SentNumber, alias):
+        return None
+    return SentNumber.objects.using(alias).filter(_has_expired()).order_by("created_at")
+
+
+def _has_expired() -> Q:
+    """A number ends before an inbox can forget its event, so that an old command repeats nothing."""
+    age = unseen_retention() or outbox_settings().retention.published
+    return Q(pk__in=[]) if age is None else Q(created_at__lt=DatabaseNow() - age)

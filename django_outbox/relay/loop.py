@@ -43,7 +43,8 @@ from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.health import BrokerProbes, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.holding import Holder
 from django_outbox.relay.jobs import RelayJob, jobs_for
-from django_outbox.relay.outcomes import DATABASE_BACKOFF, Totals
+from django_outbox.relay.numbering import give_numbers
+from django_outbox.relay.outcomes import DATABASE_BACKOFF, Totals, write_through_outage
 from django_outbox.relay.policy import Postponements
 from django_outbox.relay.process import RelayShutdown, Wakeup, running_in_threads, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
@@ -402,6 +403,7 @@ class Relay:
             prolong=self._prolong,
             beat=self._reporter.beat_in_background,
             session=lambda: self.database.connection.connection,
+            give_numbers=self._give_numbers,
         )
         alias = self.database.alias
         with serving(alias), relaying(alias, self.new_lanes), closing(self._in_flight):
@@ -501,6 +503,16 @@ class Relay:
             self._settle_next(_RECEIPTS_WAIT)
             self._reporter.beat()
             self._reporter.report_condition()
+
+    def _give_numbers(self, queue: str, part: InFlightBatch) -> bool:
+        """Number the messages, and return False if the database stays down. They are then not sent."""
+
+        def write() -> set[int]:
+            messages = [row.message for row in part.batch.claimed]
+            part.numbers = give_numbers(self.database, queue, messages)
+            return set()
+
+        return not write_through_outage(self.database, part.batch, write, self._shutdown.pause)
 
     def _prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
         if self._forwarder.holds(batch):

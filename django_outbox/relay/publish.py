@@ -45,6 +45,7 @@ from django_outbox.publishers.base import (
     own_retry_policies,
     unexpected_error,
 )
+from django_outbox.relay.numbering import Number, numbered_queue, with_number
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.ticker import Ticker
@@ -91,6 +92,8 @@ class InFlightBatch:
     """
     is_forwarded: bool = False
     """Whether the rows are deliveries. An unfinished delivery always blocks its whole aggregate."""
+    numbers: Mapping[UUID, Number] = field(default_factory=dict)
+    """The numbers of the messages, if the publisher needs any."""
 
 
 class InFlightBatches:
@@ -109,6 +112,7 @@ class InFlightBatches:
         prolong: ProlongLease = lambda batch, waiting: batch,
         beat: Callable[[], object] = lambda: None,
         session: Callable[[], object] = lambda: None,
+        give_numbers: Callable[[str, InFlightBatch], bool] = lambda queue, part: True,
     ) -> None:
         self._routes = settings.routes
         self._retry = settings.retry
@@ -118,6 +122,7 @@ class InFlightBatches:
         self._prolong = prolong
         self._beat = beat
         self._session = session
+        self._give_numbers = give_numbers
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._call_ends = inf
         """The monotonic time by which the publisher that runs in this thread must return."""
@@ -168,10 +173,14 @@ class InFlightBatches:
         for alias, claimed in self._by_publisher(batch, publisher).items():
             own_batch = replace(batch, claimed=tuple(claimed))
             part = InFlightBatch(alias, own_batch, is_forwarded=publisher is not None)
+            queue = numbered_queue(self._publishers.get(alias or ""))
+            is_ready = not queue or self._give_numbers(queue, part)
             self._in_flight.append(part)
             if refused:
                 _reject_refused(part, refused)
-            if alias is not None and is_concurrent(self._publishers[alias]):
+            if not is_ready:
+                self._finished.put(part)
+            elif alias is not None and is_concurrent(self._publishers[alias]):
                 self._hand_over(part)
             else:
                 self._keep_for_this_thread(part)
@@ -353,7 +362,7 @@ class InFlightBatches:
             sendable = [row for row in sub_batch if not self._is_blocked(row, blocked)]
             if not sendable:
                 continue
-            receipts = self._publish_round(alias, sendable)
+            receipts = self._publish_round(alias, sendable, part.numbers)
             part.receipts.update(receipts)
             if any(receipt.outcome is Outcome.BROKER_DOWN for receipt in receipts.values()):
                 return
@@ -432,11 +441,16 @@ class InFlightBatches:
             return False
         return (aggregate, _ALL_TOPICS) in blocked or (aggregate, claimed.message.topic) in blocked
 
-    def _publish_round(self, alias: str, claimed: Sequence[Claimed]) -> dict[int, Receipt]:
+    def _publish_round(
+        self, alias: str, claimed: Sequence[Claimed], numbers: Mapping[UUID, Number]
+    ) -> dict[int, Receipt]:
         """Call the publisher once, and return a receipt for each row by row id."""
         call = Publishing(alias, [row.message for row in claimed])
         with publishing(call):
-            call.receipts = self._publishers[alias].publish(call.messages)
+            messages = call.messages
+            if numbers:
+                messages = [with_number(each, numbers[each.id]) for each in messages]
+            call.receipts = self._publishers[alias].publish(messages)
         by_message_id = {receipt.message_id: receipt for receipt in call.receipts}
         by_row_id = {}
         for row in claimed:

@@ -39,6 +39,7 @@ from django_outbox.relay import policy
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.claim import MessageClaimer
 from django_outbox.relay.forwarding import Forwarder
+from django_outbox.relay.numbering import confirm_numbers
 from django_outbox.relay.outcomes import Totals, report, write_through_outage
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 
@@ -76,6 +77,8 @@ class BatchSettler:
         if part.publisher is not None:
             self._breakers.record(part.publisher, part.receipts.values(), part.batch.started)
         outcomes = self._decide(part)
+        if part.numbers:
+            write_through_outage(self._database, part.batch, partial(self._confirm, part), pause)
         if self._forwarder.holds(part.batch):
             totals = self._forwarder.settle(part, outcomes, pause)
         else:
@@ -98,6 +101,10 @@ class BatchSettler:
         write_through_outage(self._database, batch, write, pause)
         self._claimer.note_settled(batch.claimed, held)
         return Totals(claimed=len(held), released=len(held))
+
+    def _confirm(self, part: InFlightBatch) -> set[int]:
+        confirm_numbers(self._database, part.numbers, part.receipts.values())
+        return set()
 
     def _decide(self, part: InFlightBatch) -> dict[int, Settlement]:
         claimed = part.batch.claimed

@@ -176,7 +176,7 @@ groups:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#events-are-missing
           summary: Events are missing in the queue {{ $labels.subject }}.
           description: >-
-            Run the replay that the dashboard shows in the sender, and then dismiss the problem.
+            Run the replay that the dashboard shows in the sender.
 
       - alert: OutboxSubscriptionMissing
         expr: max by (job, subject) (django_outbox_problems{code="subscription_missing"}) > 0

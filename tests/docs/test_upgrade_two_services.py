@@ -90,5 +90,5 @@ def test_each_stored_event_is_handled_once_and_in_order(pair):
         own = [each for each in ordered if each % 3 == customer]
         assert own == sorted(own)
     assert pair.count("outboxmessage WHERE payload::text LIKE '%tax #%'") == 0
-    assert pair.count("wakeupcount WHERE job LIKE 'counts %'") == 1
-    assert pair.count("wakeupcount WHERE job LIKE 'counts %' AND arrived > 0") == 0
+    assert pair.count("receivedseries") == 1
+    assert pair.count("receivedseries WHERE missing <> '[]'") == 0

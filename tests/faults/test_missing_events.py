@@ -116,7 +116,7 @@ class Pair(Services):
             connection.execute(sql)
 
     def has_gaps(self):
-        return self.count("wakeupcount WHERE job LIKE 'counts %' AND arrived > 0")
+        return self.count("receivedseries WHERE missing <> '[]'")
 
     def alarms(self):
         output = self.ledger.run("$ outbox_stats --json")
@@ -130,14 +130,11 @@ class Pair(Services):
         [alarm] = self.alarms()
         assert alarm["summary"] == summary
         [replay] = re.findall(r"manage.py (outbox_replay .*?) --dry-run", alarm["advice"])
-        [dismissal] = re.findall(r"manage.py (outbox_consumers .*)", alarm["advice"])
         assert len(self.booked()) == len(self.expected) - number
-        self.billing.run(f"$ {replay} --dry-run", f"$ {replay}")
-        self.issue_and_book()
+        assert f"Replayed {number} " in self.billing.run(f"$ {replay} --dry-run", f"$ {replay}")
         self.wait(lambda: len(self.booked()) >= len(self.expected), "the replay is booked")
         assert sorted(self.booked()) == self.expected
-        assert self.alarms() == [alarm]
-        assert "Dismissed" in self.ledger.run(f"$ {dismissal}")
+        self.wait(lambda: not self.has_gaps(), "the numbers are recorded")
         assert self.alarms() == []
 
 
@@ -169,9 +166,11 @@ def pair(tmp_path, rabbitmq, django_db_blocker):
         yield both
 
 
-def test_a_purged_queue_is_reported_although_the_worker_stops_before_it_is_sure(pair):
+def test_a_purged_queue_is_reported_whatever_is_restarted(pair):
     pair.leave_in_queue(3)
     pair.channel.queue_purge(pair.queue)
+    pair.stop(pair.relay)
+    pair.start(pair.billing, "second relay", "django outbox_relay")
     pair.ledger.env["GRACE"] = "600"
     pair.start_worker()
     pair.issue_and_book()
@@ -210,7 +209,7 @@ def test_a_staging_copy_that_takes_the_first_events_of_a_new_relay_is_reported(p
 
 
 def test_a_database_that_goes_back_under_a_running_reader_is_reported(pair):
-    tables = ["wakeupcount", "outboxmessage", "delivery", "processedmessage"]
+    tables = ["receivedseries", "outboxmessage", "delivery", "processedmessage"]
     tables = ["shop_entry", *(f"django_outbox_{each}" for each in tables)]
     pair.execute("".join(f"CREATE TABLE old_{it} AS TABLE {it};" for it in tables))
     pair.issue_and_book(2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -62,6 +62,16 @@ class AssignedPartition:
     wait: Wait | None = None
     """The retry state that an earlier ``outbox_consume --once`` has left for a record."""
     is_wait_known: bool = False
+    next_offset: int | None = None
+    skips: list[tuple[int | None, int]] = field(default_factory=list)
+    """Each offset that was expected, with the one that came instead. None stands for the committed one."""
+
+    def reach(self, offset: int, *, is_end: bool) -> None:
+        """Note the offset of a polled record, or that of the partition's end."""
+        if offset != self.next_offset:
+            self.skips.append((self.next_offset, offset))
+        self.next_offset = offset if is_end else offset + 1
+        self.is_at_end = is_end
 
     def at(self, offset: int) -> TopicPartition:
         """Return the client's ``TopicPartition`` for an offset in this partition."""

@@ -20,6 +20,8 @@ from typing import Final
 from confluent_kafka import Consumer as KafkaClient
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka import Message as Polled
+from django.db import Error as DatabaseError
+from django.db import close_old_connections
 
 from django_outbox.brokers.kafka.client import Client, error_name, new_client
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
@@ -32,8 +34,10 @@ from django_outbox.brokers.kafka.publisher import (
 )
 from django_outbox.brokers.kafka.received import AssignedPartition, ReceivedRecord, Wait, copy_of
 from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
+from django_outbox.brokers.kafka.retention import report_deleted
 from django_outbox.conf import outbox_settings
 from django_outbox.foundation.background.agenda import agenda
+from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message, event_identity
 from django_outbox.messages.routing import matches
@@ -148,6 +152,7 @@ class KafkaSource(Source):
                 self._wait_for_records(client, limit, timeout)
             if self._is_pass:
                 self._read_waits(client)
+            self._report_deleted(client)
         except KafkaException as failure:
             self._disconnect()
             raise self._outage(error_name(failure)) from None
@@ -217,7 +222,7 @@ class KafkaSource(Source):
             if error and error.name() != "_PARTITION_EOF":
                 self._handle_error(error)
             elif partition:
-                partition.is_at_end = bool(error)
+                partition.reach(each.offset() or 0, is_end=bool(error))
                 if not error:
                     self._polled.append(ReceivedRecord.of(partition, each))
 
@@ -227,6 +232,15 @@ class KafkaSource(Source):
             if not partition.is_wait_known:
                 [committed] = client.committed([partition.at(0)], _ANSWER_TIMEOUT)
                 partition.wait, partition.is_wait_known = Wait.read(committed.metadata), True
+
+    def _report_deleted(self, client: KafkaClient) -> None:
+        try:
+            for partition in self._partitions.values():
+                report_deleted(client, self._queue.name, partition)
+        except DatabaseError as error:
+            close_old_connections()
+            problem = f"Could not record that Kafka has deleted unread events ({class_name(error)})"
+            raise SourceUnavailable(problem) from None
 
     def _take(self, limit: int) -> list[ReceivedRecord]:
         """Remove and return at most ``limit`` of the records that were already polled.

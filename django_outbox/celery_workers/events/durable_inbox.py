@@ -58,7 +58,7 @@ class _ReaderActivity(Activity):
                 queue=reader.queue,
                 reader=reader.state,
                 reader_for=round(now - reader.state_since, 3),
-                counts_events=True,
+                has_series=True,
                 running_for=round(now - (reader.step_since or now), 3),
                 error=reader.problem,
                 bindings=reader.bindings,

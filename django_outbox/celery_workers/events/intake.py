@@ -205,7 +205,7 @@ class Intake[M: Unacknowledged](ABC):
         with self._writing_for(tenant) as outbox:
             is_stored = not arrivals or self._inbox_of(outbox).store(arrivals)
             if is_stored:
-                self._note_stored(outbox, tenant, messages)
+                self._note_stored(outbox, messages)
             return is_stored
 
     @contextmanager
@@ -310,7 +310,7 @@ class Intake[M: Unacknowledged](ABC):
     def _dead_letter(self, received: M, reason: str, cause: str) -> str:
         """Keep the message as a dead letter and acknowledge it, or return why that is not possible."""
 
-    def _note_stored(self, outbox: OutboxTable, tenant: str | None, messages: Sequence[M]) -> None:  # noqa: B027 - optional
+    def _note_stored(self, outbox: OutboxTable, messages: Sequence[M]) -> None:  # noqa: B027 - optional
         """Do what else must precede the acknowledgement of these messages."""
 
 

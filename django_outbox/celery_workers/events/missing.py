@@ -1,40 +1,34 @@
-"""Record the numbers that a reader gets, and report the gaps that late messages do not fill."""
+"""Record the numbers that a reader gets, and report the missing ones that do not arrive late."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
 from functools import partial
-from time import monotonic, time
+from time import monotonic
 from typing import Final
 
-from django.db import connections
-
 from django_outbox.brokers.celery.log import logger
-from django_outbox.brokers.rabbitmq.dead_letters import BROKERS_REASONS, RabbitMQDeadLetters
 from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
-from django_outbox.brokers.rabbitmq.topology import configured_connection, topology
 from django_outbox.celery_workers.events.reader_lease import in_outbox
 from django_outbox.context import fitted
-from django_outbox.databases.clock import as_parameter
+from django_outbox.databases.clock import as_utc
 from django_outbox.databases.connection_cache import in_background, tenants_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
-from django_outbox.deliveries.gaps import Gap, Seen, SeenRow, row_name, rows_with_gaps
+from django_outbox.deliveries.gaps import edit_series, note_count
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
-from django_outbox.messages.counts import count_in
-from django_outbox.models import ConsumerProcess, StoredDeadLetter, WakeUpCount
+from django_outbox.messages.counts import Count, Ranges, counts_in, without
+from django_outbox.models import ConsumerProcess, ReceivedSeries, WakeUpCount
 from django_outbox.observers import untraced
-from django_outbox.operations.dead_letters.queues import keeps_in_table
 from django_outbox.operations.missing_events import advice_for, summary_of
 
-#: The seconds for which a reader waits for the messages of a gap, and for further returned ones.
+#: The seconds for which a reader waits for missing messages, and for further returned ones.
 GRACE: Final = 20.0
 #: The same, if RabbitMQ has lately counted a consumer of a lost node, which may have them.
 _LONG_GRACE: Final = 300.0
-#: How far the clocks of two services' databases may differ.
-_SKEW: Final = timedelta(minutes=15)
+#: The seconds for which a process may have run after its last heartbeat, by the sender's clock.
+_SKEW: Final = 60.0
 
 
 class GapWatch:
@@ -47,30 +41,29 @@ class GapWatch:
         self._queue = queue
         self._subscription = source
         self._is_well = is_well
-        self._rows: dict[tuple[OutboxTable, str | None], SeenRow] = {}
         self._disturbed_at = monotonic()
         self._patient_until = 0.0
+        self._noticed: dict[str, tuple[float, Ranges]] = {}
+        """For each series, when it was found to lack which numbers."""
         with tenants_connection():
             self._suspects = set(all_outboxes())  # An earlier reader may have left gaps in any.
         with in_outbox(main) as alias:
-            self._uncounted_at = _last_uncounted(queue, alias)
+            self._uncounted_until = _last_uncounted(queue, alias)
         agenda.plan(self._run, track=Track("missing events", self))
 
-    def record(self, outbox: OutboxTable, tenant: str | None, got: Sequence[AmqpDelivery]) -> None:
+    def record(self, outbox: OutboxTable, got: Sequence[AmqpDelivery]) -> None:
         """Commit the numbers of one tenant's messages. Call this before they are acknowledged."""
         if any(each.redelivered for each in got):
             self._disturbed_at = monotonic()  # Further ones may follow in any order.
-        counts = [count_in(each.headers, is_redelivered=each.redelivered) for each in got]
-        if not any(counts):
-            return
-        if (outbox, tenant) not in self._rows:
-            name = row_name(self._queue, tenant)
-            self._rows[outbox, tenant] = SeenRow(outbox.database, name, self._uncounted_at)
-        written = self._rows[outbox, tenant].write(
-            lambda seen: seen.add(filter(None, counts), time())
-        )
-        if written.gaps:
-            self._suspects.add(outbox)
+        counts = counts_in(each.headers for each in got)
+        for name in {count.series for count in counts}:
+            if edit_series(outbox.database, self._queue, name, partial(self._note, counts)).missing:
+                self._suspects.add(outbox)
+
+    def _note(self, counts: Sequence[Count], row: ReceivedSeries) -> None:
+        for count in counts:
+            if count.series == row.name:
+                note_count(row, count, self._uncounted_until)
 
     def _run(self) -> float | None:
         if self._subscription.is_closed:
@@ -79,58 +72,60 @@ class GapWatch:
             self._patient_until = monotonic() + _LONG_GRACE
         if not self._is_well():
             self._disturbed_at = monotonic()
-        if monotonic() < self._disturbed_at + GRACE:
             return GRACE / 10
         for outbox in self._suspects.copy():
             self._suspects.remove(outbox)
             try:
                 with untraced(), in_background(), in_outbox(outbox):
                     self._check(outbox)
-            except Exception as error:  # The gaps stay in their rows, and are checked again.
+            except Exception as error:  # The numbers stay in their rows, and are checked again.
                 self._suspects.add(outbox)
-                self._disturbed_at = monotonic()
                 text = "Could not check the queue %r for missing events (%s)."
                 extra = {"event": "gap_check_failed", "queue": self._queue}
                 logger.warning(text, self._queue, class_name(error), extra=extra)
+                return GRACE
         return GRACE / 10
 
     def _check(self, outbox: OutboxTable) -> None:
         grace = _LONG_GRACE if monotonic() < self._patient_until else GRACE
-        for name, before in rows_with_gaps(self._queue, outbox.database).items():
-            row = SeenRow(outbox.database, name, self._uncounted_at)
-            after = before
-            for gap in before.gaps:
-                if gap.noticed and time() < gap.noticed + grace:
-                    self._suspects.add(outbox)
-                elif gap.noticed:
-                    is_lost = not _may_be_dead_letters(self._queue, gap, outbox.database)
-                    after = row.write(partial(Seen.close, gap=gap, is_lost=is_lost))
-            for loss in set(after.losses).difference(before.losses):
-                texts = (summary_of(self._queue, loss), advice_for(self._queue, loss))
-                extra = {"event": "events_missing", "queue": self._queue, "count": loss.number}
-                logger.error("%s %s", *texts, extra=extra)
+        rows = ReceivedSeries.objects.using(outbox.database)
+        for row in rows.filter(queue=fitted(self._queue), is_reported=False):
+            since, numbers = self._noticed.pop(row.name, (0.0, ()))
+            if not row.missing:
+                continue
+            if not _lacks(row, numbers):
+                since, numbers = monotonic(), row.missing
+            if monotonic() < max(since, self._disturbed_at) + grace:
+                self._noticed[row.name] = (since, numbers)
+                self._suspects.add(outbox)
+            else:
+                self._report(outbox, row.name, numbers)
+
+    def _report(self, outbox: OutboxTable, name: str, numbers: Ranges) -> None:
+        def mark(row: ReceivedSeries) -> None:
+            row.is_reported = _lacks(row, numbers)
+
+        row = edit_series(outbox.database, self._queue, name, mark)
+        if row.is_reported:
+            extra = {"event": "events_missing", "queue": self._queue, "count": row.missing_count}
+            logger.error("%s %s", summary_of(row), advice_for(row), extra=extra)
+        else:
+            self._suspects.add(outbox)
 
 
-def _last_uncounted(queue: str, alias: str) -> datetime | None:
-    """Return the last heartbeat of a direct receiver. A row keeps it after the heartbeat is pruned."""
+def _lacks(row: ReceivedSeries, numbers: Ranges) -> bool:
+    """Return whether any of these numbers is still missing."""
+    return bool(without(row.missing, numbers) != row.missing)
+
+
+def _last_uncounted(queue: str, alias: str) -> int:
+    """Return until when a process that records no numbers has read the queue, in milliseconds, or else 0."""
     processes = ConsumerProcess.objects.using(alias).order_by("-seen_at")
-    rows = WakeUpCount.objects.using(alias)
+    rows = WakeUpCount.objects.using(alias)  # Its row outlasts the heartbeat.
     name = fitted(f"uncounted {queue}", 255)
     for seen_at, reports in processes.values_list("seen_at", "reports"):
-        if any(each.get("queue") == queue and not each.get("counts_events") for each in reports):
+        if any(each.get("queue") == queue and not each.get("has_series") for each in reports):
             rows.update_or_create(job=name, defaults={"sent_at": seen_at})
             break
-    return rows.filter(job=name).values_list("sent_at", flat=True).first()
-
-
-def _may_be_dead_letters(queue: str, gap: Gap, alias: str) -> bool:
-    """Return whether RabbitMQ may have dead-lettered the gap's messages by itself, so that no reader saw them."""
-    if not keeps_in_table():
-        store = RabbitMQDeadLetters(topology(), configured_connection())
-        return any(store.count(store.queues([queue])).values())
-    since = as_parameter(
-        datetime.fromtimestamp(gap.enqueued_since, UTC) - _SKEW, connections[alias]
-    )
-    letters = StoredDeadLetter.objects.using(alias).filter(original_queue=queue)
-    reasons = BROKERS_REASONS.values()
-    return letters.filter(reason__in=reasons, changed_at__gte=since).exists()
+    last = rows.filter(job=name).values_list("sent_at", flat=True).first()
+    return int((as_utc(last).timestamp() + _SKEW) * 1000) if last else 0

@@ -79,11 +79,9 @@ class ReaderIntake(Intake[AmqpDelivery]):
     def _letter_id(self, received: AmqpDelivery) -> UUID:
         return UUID(dead_letter_id(received))
 
-    def _note_stored(
-        self, outbox: OutboxTable, tenant: str | None, messages: Sequence[AmqpDelivery]
-    ) -> None:
+    def _note_stored(self, outbox: OutboxTable, messages: Sequence[AmqpDelivery]) -> None:
         if self.watch:
-            self.watch.record(outbox, tenant, messages)
+            self.watch.record(outbox, messages)
 
     def _dead_letter(self, received: AmqpDelivery, reason: str, cause: str) -> str:
         if COUNT_HEADER in received.headers:

@@ -117,7 +117,7 @@ class Command(OutboxCommand):
             "--dismiss-missing",
             type=not_empty,
             metavar="QUEUE",
-            help="End the report that events are missing in this queue, after you have replayed them.",
+            help="End the report that events are missing in this queue, without waiting for them.",
         )
         what.add_argument(
             "--adopt-tables",

@@ -19,6 +19,7 @@ from django_outbox.management.arguments import (
     outbox_errors_in_words,
     selection_from,
 )
+from django_outbox.messages.counts import NAMED_NUMBERS, read_ranges
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
@@ -69,6 +70,13 @@ class Command(ActionCommand):
             default="",
             help="Like --consumer, for a consumer that has handled none of the messages. If it belongs"
             " to another service, it gets old messages too.",
+        )
+        parser.add_argument(
+            "--numbers",
+            metavar="SERIES:NUMBERS",
+            default="",
+            help="With --consumer: select the events that this queue's receiver reports as missing."
+            " Copy the value from its report.",
         )
         parser.add_argument(
             "--include-forgotten",
@@ -151,12 +159,28 @@ class Command(ActionCommand):
     def _advice(self, selection: Selection) -> Iterator[str]:
         """Yield what the operator may have meant, after nothing has matched."""
         may_mean_calls = self._receiver is None or self._receiver.name == DURABLE_CONSUMER
-        if consumers := list(filter(None, map(consumer_of_task, selection.tasks))):
+        if selection.numbers:
+            yield (
+                "Another sender or tenant has these numbers, or they or their events have been pruned."
+                " If the events are still stored, select them with --since."
+            )
+        elif consumers := list(filter(None, map(consumer_of_task, selection.tasks))):
             yield f"To replay events to a consumer task, use --consumer {consumers[0]}."
         elif may_mean_calls and not self.options["force"] and has_durable_setting():
             yield _DURABLE
         elif self.options["force"] and selection.names_ids and not has_receive_setting():
             yield f"If another service sent the event, replay it there without --force. {FORGET_BY_HAND}"
+
+
+def _check_numbers(named: str, queue: str) -> None:
+    match = NAMED_NUMBERS.fullmatch(named)
+    if not (match and read_ranges(match[2])):
+        raise CommandError("--numbers is incomplete. Copy it from the receiver's report.")
+    if queue not in outbox_settings().celery.plain_queues:
+        raise CommandError(
+            "--numbers needs --consumer with a queue that has a list in OUTBOX['CELERY']['SEND_TO']."
+            " Run the command in the sender."
+        )
 
 
 def _receiver_in(options: dict[str, Any]) -> Receiver | None:
@@ -167,6 +191,8 @@ def _receiver_in(options: dict[str, Any]) -> Receiver | None:
         raise CommandError("--repeat-requests can only be used with --consumer NAME --force.")
     name = options["new_consumer"] or options["consumer"]
     queue = options["queue"]
+    if options["numbers"]:
+        _check_numbers(options["numbers"], name)
     if name:
         if options["force"]:
             forced_consumer(name, queue)

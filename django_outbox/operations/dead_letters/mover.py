@@ -30,6 +30,7 @@ from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.databases.features import size_limit
 from django_outbox.databases.rows import sized_chunks
+from django_outbox.deliveries.gaps import edit_series, note_arrived
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.plaintext import plaintext_fields
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
@@ -41,6 +42,7 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.messages import original_id
 from django_outbox.messages.amqp import named_task
+from django_outbox.messages.counts import counts_in
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.models.encrypted_json import verify_key
 from django_outbox.operations.dead_letters.actions import read
@@ -441,6 +443,12 @@ def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> 
                 )
 
     database.retrying(write)
+    # The broker has made these letters by itself, so no reader has seen their numbers.
+    for each in taken:
+        if each.letter.queue in outbox_settings().celery.receive_from:
+            for count in counts_in([each.letter.headers]):
+                arrived = partial(note_arrived, numbers=count.numbers)
+                edit_series(alias, each.letter.queue, count.series, arrived)
 
 
 def _row(

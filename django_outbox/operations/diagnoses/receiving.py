@@ -311,9 +311,7 @@ def _described(each: UnhandledTopic) -> str:
 
 def events_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each queue and source whose events have vanished on their way."""
-    for queue, losses in stats.missing_events.items():
-        button = Button(_("Dismiss"), view="dismiss_missing", query={"queue": queue})
-        for loss in losses:
-            summary = summary_of(queue, loss)
-            advice = advice_for(queue, loss)
-            yield Diagnosis("events_missing", Level.ERROR, queue, summary, advice, button)
+    for row in stats.missing_events:
+        button = Button(_("Dismiss"), view="dismiss_missing", query={"queue": row.queue})
+        summary = summary_of(row)
+        yield Diagnosis("events_missing", Level.ERROR, row.queue, summary, advice_for(row), button)

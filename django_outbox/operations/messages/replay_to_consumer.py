@@ -27,7 +27,7 @@ from django_outbox.consumers.registry import (
     consumer_named,
     is_registered,
 )
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -79,6 +79,7 @@ from django_outbox.operations.receivers import (
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
+from django_outbox.relay.numbering import confirm_numbers, give_numbers, numbered_queue, with_number
 
 #: What to do instead of ``--force``, if one command cannot reach both the inbox and the event.
 FORGET_BY_HAND: Final = (
@@ -354,8 +355,14 @@ def _deliver(name: str, messages: Sequence[Message]) -> list[Receipt]:
 
 def _publish(alias: str, messages: Sequence[Message]) -> list[Receipt]:
     """Send the messages with this publisher, and end its deliveries of them, which would send them again."""
-    receipts = list(publisher_for(alias).publish(messages))
-    if has_deliveries(using := outbox_alias()):
+    publisher = publisher_for(alias)
+    using = outbox_alias()
+    numbers = {}
+    if queue := numbered_queue(publisher):
+        numbers = give_numbers(database_for(using), queue, messages)
+    receipts = list(publisher.publish([with_number(it, numbers.get(it.id)) for it in messages]))
+    confirm_numbers(database_for(using), numbers, receipts)
+    if has_deliveries(using):
         own = Delivery.objects.using(using).filter(
             destination__kind=DestinationKind.PUBLISHER,
             destination__name=alias,

@@ -36,6 +36,7 @@ from django_outbox.operations.messages.task_names import (
     destinations_of_tasks,
     patterns_of_task,
 )
+lazy from django_outbox.operations.missing_events import has_numbers
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import DeadLetter
@@ -99,6 +100,8 @@ class Selection:
     aggregate_id: str = ""
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
+    numbers: str = ""
+    """Match only the events that were sent with these numbers of a series, such as ``SERIES:3,7-9``."""
     source: str = ""
     """Match only the events that were received from this CloudEvents source."""
     event_id: str = ""
@@ -165,6 +168,7 @@ class Selection:
             or self.aggregate_type
             or self.aggregate_id
             or self.correlation_id
+            or self.numbers
             or self.source
             or self.event_id
             or self.state in (MessageState.BLOCKED, MessageState.OTHER_KIND, MessageState.RETRYING)
@@ -351,6 +355,8 @@ class Selection:
             yield "id", _("message id"), ids
         if self.correlation_id:
             yield "correlation", _("correlation id"), self.correlation_id
+        if self.numbers:
+            yield "numbers", _("numbers"), self.numbers
         if self.source:
             yield "source", _("source"), self.source
         if self.event_id:
@@ -383,6 +389,7 @@ class Selection:
             ("--until", self.until and as_utc(self.until).isoformat()),
             ("--aggregate", aggregate),
             ("--correlation-id", self.correlation_id),
+            ("--numbers", self.numbers),
             *(("--id", str(each)) for each in self.message_ids),
         ]
         return [word for name, value in options if value for word in (name, value)] or ["--all"]
@@ -452,6 +459,8 @@ class Selection:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 
             yield has_one_of(self.index_tags)
+        if self.numbers:
+            yield has_numbers(self.numbers)
         if self.event_id:
             has_id = Q(event_id=self.event_id)
             with suppress(ValueError):

@@ -28,7 +28,6 @@ from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
-from django_outbox.deliveries.gaps import Loss
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.routing import MAIL, Kind, TopicSelection
 from django_outbox.models import (
@@ -39,6 +38,7 @@ from django_outbox.models import (
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
+    ReceivedSeries,
     RelayProcess,
 )
 from django_outbox.models.paused import of_topics, stored_pauses
@@ -514,8 +514,8 @@ class Stats:
     """The same events by their topic."""
     recreated_queues: Mapping[str, timedelta] = field(default_factory=dict, kw_only=True)
     """How long ago each queue that was recently deleted has been created again."""
-    missing_events: Mapping[str, Sequence[Loss]] = field(default_factory=dict, kw_only=True)
-    """For each stored queue, the events that senders have put into it, and that have never arrived."""
+    missing_events: Sequence[ReceivedSeries] = field(default=(), kw_only=True)
+    """The events that senders have put into a queue, and that have never arrived."""
     blocking_letters: tuple[BlockingLetter, ...] = field(default=(), kw_only=True)
     """The dead letters for which later events wait."""
     unsent_events: Mapping[str, tuple[Count, timedelta]] = field(default_factory=dict, kw_only=True)

@@ -38,7 +38,7 @@ class Consent:
     @classmethod
     def implied_by(cls, selection: Selection) -> Consent:
         """Return the consent of a command, which cannot ask. Naming work by its id accepts its risks."""
-        forgotten = Include.UNSEEN if selection.message_ids else Include.NONE
+        forgotten = Include.UNSEEN if selection.message_ids or selection.numbers else Include.NONE
         return cls(forgotten, interrupted=True, revoked=selection.names_ids)
 
     def leaves_out(self, verb: Verb) -> Q:

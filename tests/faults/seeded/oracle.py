@@ -3,7 +3,6 @@
 The oracle reads the tables with plain SQL, so that it shares little code with what it judges.
 """
 
-import json
 import time
 from collections import Counter, defaultdict
 from itertools import pairwise
@@ -266,9 +265,8 @@ class Oracle:
 
     def _check_counts(self):
         """Check that the reader has recorded the relays' numbers, and has neither a report nor a gap."""
-        counts = "SUBSTR(job, 1, 7) = 'counts ' AND details <> ''"
-        rows = self._query(f"SELECT details FROM django_outbox_wakeupcount WHERE {counts}")
-        self._blame("false_alarm", [text for (text,) in rows if _has_alarm(text)])
+        rows = self._query("SELECT missing FROM django_outbox_receivedseries")
+        self._blame("false_alarm", [str(each) for (each,) in rows if str(each) != "[]"])
         if self._options.cloud_events and not rows:
             self._blame("not_counted", ["the reader has recorded no numbers"])
 
@@ -284,12 +282,6 @@ class Oracle:
             each.id for each in self._queues.dead if "x-outbox-reason" not in each.headers
         ]
         self._blame("dead_letter_without_reason", unexplained)
-
-
-def _has_alarm(text):
-    """Return whether a row has a loss, or a gap that would become one."""
-    _, _, gaps, losses = json.loads(text)
-    return losses or any(noticed for *_, noticed, _ in gaps)
 
 
 def _text(message_id):

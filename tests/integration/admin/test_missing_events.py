@@ -3,13 +3,13 @@
 import re
 from html import unescape
 from io import StringIO
-from time import time
+from uuid import uuid4
 
 import pytest
 from django.core.management import call_command
 
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.gaps import Gap, SeenRow, row_name
+from django_outbox.deliveries.gaps import edit_series
 from django_outbox.models import AuditEntry
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -25,22 +25,19 @@ __all__ = ["shop"]
 pytestmark = pytest.mark.slow
 
 
-NOON = 1_798_718_400
-
-
 @pytest.fixture(autouse=True)
 def storing(database, shop, outbox_settings):
     outbox_settings(CELERY={"APP": PATH, **STORING})
 
 
-def lose(number, since=NOON, source="/billing", *, tenant=None, days_ago=0):
-    gap = Gap("run", source, 1, number, int(time()) - days_ago * 86_400, since)
+def lose(number, source="/billing", *, is_reported=True):
+    def edit(row):
+        row.source = source
+        row.highest = number
+        row.missing = [[1, number]]
+        row.is_reported = is_reported
 
-    def close(seen):
-        seen.gaps.append(gap)
-        seen.close(gap, is_lost=True)
-
-    SeenRow(outbox_alias(), row_name(QUEUE, tenant)).write(close)
+    return edit_series(outbox_alias(), QUEUE, uuid4().hex[:12], edit).name
 
 
 def alarms():
@@ -54,32 +51,17 @@ def button(client):
 
 
 @on_every_database
-def test_losses_add_up_and_the_command_covers_the_earliest():
-    lose(2)
-    lose(1, NOON - 3600, tenant="acme")
-    lose(4, NOON + 3600)
-    lose(1, source="/Billing")
-    other, billing = sorted(alarms(), key=lambda each: each.summary)
-    assert billing.summary == "Events from /billing are missing in the queue 'orders', at least 7."
-    assert (
-        "outbox_replay --consumer orders --since 2026-12-31T11:00:00Z --dry-run" in billing.advice
-    )
-    assert other.summary.endswith(", at least 1.")
+def test_the_report_names_the_events_once_the_reader_is_sure():
+    series = lose(7)
+    lose(1, is_reported=False)
+    [alarm] = alarms()
+    assert alarm.summary == "Events from /billing are missing in the queue 'orders', at least 7."
+    assert f"outbox_replay --consumer orders --numbers {series}:1-7 --dry-run" in alarm.advice
 
 
 def test_the_health_view_fails():
     lose(2)
     assert "events_missing" in health(whole_flow=True)
-
-
-@on_every_database
-def test_a_report_ends_after_a_week_and_the_next_one_starts_afresh():
-    lose(2, NOON - 3600, days_ago=8)
-    assert alarms() == []
-    lose(3, days_ago=6)
-    [alarm] = alarms()
-    assert alarm.summary.endswith(", at least 3.")
-    assert "T12:00:00Z" in alarm.advice
 
 
 def test_the_button_needs_the_permission_and_leaves_the_command_in_the_audit_log(browse):
@@ -97,7 +79,7 @@ def test_the_button_needs_the_permission_and_leaves_the_command_in_the_audit_log
     assert alarms() == []
     entry = AuditEntry.objects.get()
     assert entry.count == 2
-    assert "--since 2026-12-31T12:00:00Z" in entry.selection
+    assert ":1-2 --dry-run" in entry.selection
 
 
 def test_the_button_does_not_dismiss_a_loss_that_the_operator_has_not_seen(browse):
@@ -105,8 +87,8 @@ def test_the_button_does_not_dismiss_a_loss_that_the_operator_has_not_seen(brows
     operator = browse("view", "discard")
     [address] = button(operator)
     lose(1)
-    assert "at least 3" in operator.post(address, {"total": 2}).text
-    assert len(alarms()) == 1
+    assert "at least 1" in operator.post(address, {"total": 2}).text
+    assert len(alarms()) == 2
 
 
 def test_the_flag_dismisses_every_source_of_its_queue():
@@ -124,7 +106,7 @@ def test_the_flag_dismisses_every_source_of_its_queue():
 def test_the_dismissal_names_a_tenant_that_has_its_own_outbox(settings):
     settings.OUTBOX_TENANTS = OWN_TABLES
     with tenant("acme"):
-        lose(2, tenant="acme")
+        lose(2)
         [alarm] = alarms()
     command = alarm.advice.rpartition("manage.py ")[2]
     assert command == "outbox_tenant --name acme outbox_consumers --dismiss-missing orders"
