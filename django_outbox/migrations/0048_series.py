@@ -85,13 +85,18 @@ class Migration(migrations.Migration):
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("series", models.CharField(max_length=12)),
                 ("number", models.BigIntegerField()),
-                ("message_id", models.UUIDField(db_index=True)),
+                ("message_id", models.UUIDField()),
                 ("created_at", models.DateTimeField(db_default=DatabaseNow(), db_index=True)),
             ],
             options={
                 "default_permissions": (),
                 "required_db_features": ("supports_expression_defaults",),
                 "indexes": [models.Index(fields=["number"], name="django_outbox_sent_number")],
+                "constraints": [
+                    models.UniqueConstraint(
+                        fields=("message_id", "series"), name="django_outbox_sent_once"
+                    )
+                ],
             },
         ),
         migrations.CreateModel(

@@ -41,13 +41,16 @@ class SentNumber(models.Model):
     series = models.CharField(max_length=12)
     number = models.BigIntegerField()
     # Not a foreign key, because the outbox table may be partitioned.
-    message_id = models.UUIDField(db_index=True)
+    message_id = models.UUIDField()
     created_at = models.DateTimeField(db_default=DatabaseNow(), db_index=True)
 
     class Meta:
         required_db_features = DATABASE_FEATURES
         default_permissions = ()
         indexes = [models.Index(name="django_outbox_sent_number", fields=["number"])]
+        constraints = [
+            models.UniqueConstraint(name="django_outbox_sent_once", fields=["message_id", "series"])
+        ]
 
     def __str__(self) -> str:
         return f"{self.series}:{self.number}"

@@ -70,7 +70,8 @@ def give_numbers(database: Database, queue: str, messages: Sequence[Message]) ->
                     value = series.highest = series.highest + 1
                     new.append((series.name, value, message_id.hex))
                 numbers[message_id] = Number(queue, tenant, value, f"{value} {endings[tenant]}")
-            _insert(database, new)
+            if new:
+                _insert(database, new)
             _save(database, list(by_tenant.values()), "numbered", "highest")
         return numbers
 
@@ -130,9 +131,8 @@ def _now() -> int:
 def _insert(database: Database, rows: Sequence[tuple[str, int, str]]) -> None:
     if not uses_sql(database.connection):
         now = read_clock(database.alias)
-        SentNumber.objects.using(database.alias).bulk_create(
-            SentNumber(series=name, number=value, message_id=UUID(key), created_at=now)
-            for name, value, key in rows
+        database.insert_missing(
+            [SentNumber(None, name, value, UUID(key), now) for name, value, key in rows]
         )
         return
     # The ORM would slow the relay down by a fifth.
