@@ -57,7 +57,8 @@ def give_numbers(database: Database, queue: str, messages: Sequence[Message]) ->
     tenants = {each.id: str(each.headers.get(TENANT_HEADER, ""))[:255] for each in messages}
 
     def give() -> dict[UUID, Number]:
-        with in_served_outbox(), database.transaction():
+        with in_served_outbox(), database.transaction() as cursor:
+            database.walk_indexes(cursor)
             by_tenant = _locked(database, queue, set(tenants.values()))
             known = _stored(database, tenants)
             endings = {tenant: _begin_batch(series) for tenant, series in by_tenant.items()}
@@ -146,7 +147,12 @@ def _stored(database: Database, ids: Collection[UUID]) -> dict[tuple[str, UUID],
 def _insert(database: Database, rows: Sequence[tuple[str, int, UUID]]) -> None:
     if not uses_sql(database.connection):
         now = read_clock(database.alias)
-        database.insert_missing([SentNumber(None, *row, now) for row in rows])
+        database.insert_missing(
+            [
+                SentNumber(series=name, number=value, message_id=key, created_at=now)
+                for name, value, key in rows
+            ]
+        )
         return
     table = database.quote(SentNumber._meta.db_table)
     values = ", ".join(f"('{name}', {value}, '{key.hex}')" for name, value, key in rows)
