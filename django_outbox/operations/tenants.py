@@ -37,6 +37,7 @@ from django_outbox.models import (
     ProcessedMessage,
     RetiredTenant,
     Schedule,
+    SentSeries,
     Status,
 )
 from django_outbox.operations.audit import audited
@@ -116,6 +117,10 @@ def _retire(name: str, *, with_keys: bool) -> Retirement:
             _forget_inbox(name)
             if has_table(Schedule, records.db):  # A successor must not wait for these messages.
                 Schedule.objects.using(records.db).filter(tenant=fitted(name)).delete()
+            if has_table(
+                SentSeries, records.db
+            ):  # A successor's new outbox must not miss its events.
+                SentSeries.objects.using(records.db).filter(tenant=name).delete()
             entry.count = done.messages + done.deliveries
     return done
 

@@ -26,6 +26,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.numbering import confirm_numbers, give_numbers
 from django_outbox.tenants import TENANT_HEADER
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.tenants import HOOK, retire
 
 pytestmark = pytest.mark.slow
 
@@ -147,7 +148,7 @@ def test_the_numbers_must_be_whole_and_come_with_their_queue(queue):
 
 
 @on_every_database_and_mongodb
-def test_each_tenant_has_its_own_series(database):
+def test_each_tenant_has_its_own_series(database, settings):
     def number(*tenants):
         messages = [
             Message(id=uuid4(), topic="a.b", body="{}", headers={TENANT_HEADER: it})
@@ -163,6 +164,10 @@ def test_each_tenant_has_its_own_series(database):
     assert acme.series != other.series
     assert (acme.numbers, acme.confirmed) == ([[3, 3]], [[1, 2]])
     assert (other.numbers, other.confirmed) == ([[2, 2]], [[1, 1]])
+    settings.OUTBOX_TENANTS = HOOK
+    retire("acme")
+    [successor] = number("acme")
+    assert (successor.numbers, successor.confirmed) == ([[1, 1]], [])
 
 
 @on_every_database
