@@ -28,6 +28,7 @@ from django_outbox.consumers.outages import (
     LocalOutage,
     Requests,
     current_requests,
+    is_answer,
     local_outages,
     waiting,
 )
@@ -89,8 +90,8 @@ class HeldLease(Protocol):
         Return for how long to postpone the message, or None if its attempt counts.
         """
 
-    def note_success(self, topic: str, requests: Requests) -> None:
-        """Note that a handler with ``outage_on`` has succeeded."""
+    def note_answer(self, topic: str, requests: Requests, *, is_success: bool) -> None:
+        """Note that a handler with ``outage_on`` has succeeded, or has failed for another reason."""
 
     def hold_consumer(self, message: Message, delay: timedelta) -> None:
         """Postpone all messages of this message's consumer or task, in all workers."""
@@ -123,6 +124,8 @@ class Attempt:
     has_used_only_chance = False
     """Whether the handler has started, and must not start again unless it asks for that."""
     _outage_result: Failed | None = None
+    _is_interrupted = False
+    """Whether this package has postponed the message, which shows nothing about the handler's service."""
     _failures_before = 0
     """How often the consumer's service had failed in this process when the attempt was created."""
 
@@ -189,6 +192,7 @@ class Attempt:
         if self.lease and isinstance(result, Failed) and result.holds_consumer and result.delay:
             self.lease.hold_consumer(self.message, result.delay)
         result = self.apply_outage_on(result)
+        self.note_answer(result)
         disposition = self.decide(result)
         self.record(result, disposition)
         self.call_hooks(disposition)
@@ -266,6 +270,7 @@ class Attempt:
             note_failure()
         if self.on_error:
             self.on_error(error)
+        self._is_interrupted = isinstance(error, _NOT_ASKED_FOR) or process.is_shutdown(error)
         return self.counted(error, self.fail(error))
 
     def fail(self, error: BaseException) -> Failed:
@@ -294,14 +299,20 @@ class Attempt:
             if self._outage_result is None:
                 self._outage_result = self._note_outage(result)
             return self._outage_result
-        if result is Processed.HANDLED:
-            self._note_success()
         return result
 
-    def _note_success(self) -> None:
-        if self.lease:
-            self.lease.note_success(self.consumer.outage_topic(self.message), self._requests)
-        elif outage := local_outages.get(self._service):
+    def note_answer(self, result: Result) -> None:
+        """End the outage of the service if the result shows that it is up."""
+        if self._outage_result or self._is_interrupted:
+            return
+        if not self.consumer.options_for(self.message).outage_on:
+            return
+        is_success = result is Processed.HANDLED
+        has_answered = isinstance(result, Failed) and is_answer(result)
+        if self.lease and (is_success or has_answered):
+            topic = self.consumer.outage_topic(self.message)
+            self.lease.note_answer(topic, self._requests, is_success=is_success)
+        elif is_success and (outage := local_outages.get(self._service)):
             outage.note_success(self._failures_before, self._requests)
 
     def _note_outage(self, failed: Failed) -> Failed:

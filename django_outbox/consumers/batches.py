@@ -26,7 +26,7 @@ from django_outbox.consumers.attempt import (
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.effect import Effect, apply_once
 from django_outbox.consumers.inbox import failure_of, inbox_alias, refuse_unrecordable
-from django_outbox.consumers.outages import IN_A_ROW, pause_by_age, waiting
+from django_outbox.consumers.outages import IN_A_ROW, is_answer, pause_by_age, waiting
 from django_outbox.consumers.policy import Disposition, Failed, Failure, GiveUp, Processed, Result
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import end_spoiled_sessions
@@ -167,7 +167,7 @@ class _Batch:
     outage: Failed | None = None
     """The result of all remaining messages, once a database, a key provider or a service is down."""
     in_a_row: int = 0
-    """How many single messages have raised an exception of ``outage_on`` since the last success."""
+    """How many single messages have raised an exception of ``outage_on`` since the last answer."""
 
     def process_in_tenant(self, group: _Group) -> None:
         """Activate the messages' tenant, validate and decrypt them, and process those that are valid."""
@@ -217,6 +217,8 @@ class _Batch:
             is_outage = options.means_outage(failed.exception, failed.refused_because)
             if is_outage:
                 self.in_a_row += 1
+            elif is_answer(failed):
+                self.in_a_row = 0
             if self.in_order:
                 disposition = decide(failed, message.attempt, retry_policy(self.consumer))
                 self.is_over = self.stop_at_dead or is_outage or not isinstance(disposition, GiveUp)

@@ -4,6 +4,9 @@ Failures are numbered, and a success *clears* those that had happened before it 
 again after its last failure was cleared, the service works for other messages, so that attempt counts.
 If requests of ``once_outside()`` have failed, a handler that returns without making one clears nothing.
 
+Any other ending of the handler, such as a refusal, is an *answer*. It ends the outage as a success does, but clears
+nothing. The handler may have failed before its request, and that must not use up the attempts of other messages.
+
 The database transport stores these numbers (deliveries/outages.py). On other transports, each process
 keeps its own. See docs/decisions/deliveries.md.
 """
@@ -26,6 +29,13 @@ SHORTEST_PAUSE: Final = timedelta(seconds=1)
 LONGEST_PAUSE: Final = timedelta(minutes=1)
 #: The number of failed messages that a process remembers for each consumer.
 _REMEMBERED: Final = 1_000
+#: The causes of a handler that has run and has ended by itself, unlike one that has hung or crashed.
+_ANSWERS: Final = (Cause.RAISED, Cause.HANDLER_REJECTED, Cause.HANDLER_POSTPONED)
+
+
+def is_answer(failed: Failed) -> bool:
+    """Return whether a failure that ``outage_on`` does not name shows that the service is up."""
+    return failed.cause in _ANSWERS
 
 
 def pause_after(waited: timedelta) -> timedelta:

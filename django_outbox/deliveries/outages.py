@@ -55,8 +55,10 @@ class Services:
         self._destination_id = destination_id
         self._seen: dict[str, Outage | None] = {}
         """The row of each service as it was before the current attempt, or None if it has none."""
-        self._succeeded: dict[str, bool] = {}
-        """The services whose handler has succeeded, and whether it has made a request."""
+        self._answers: dict[tuple[str, bool], rules.Requests] = {}
+        """The requests of the answers that are not stored yet, by service and by whether it is a success."""
+        self._failed: set[str] = set()
+        """The services for which a handler of this claim has raised an exception of ``outage_on``."""
         self._probes: dict[int, str] = {}
         """The service of each probe that this claim has taken, by the id of its delivery."""
 
@@ -138,44 +140,46 @@ class Services:
             outage.error = error[:255]
             return self._pause(outage, now)
 
-        self._note_successes(delivery)
+        self._failed.add(topic)
+        self._store_answers(delivery)
         if not self._rows(topic).exists():
             with database.transaction():
                 database.insert_missing([Outage(destination_id=self._destination_id, topic=topic)])
         return self._change(topic, note)
 
-    def note_success(self, topic: str, requests: rules.Requests) -> None:
-        """Note that a handler has succeeded. ``settled()`` stores that."""
-        self._succeeded[topic] = requests.has_succeeded
+    def note_answer(self, topic: str, requests: rules.Requests, *, is_success: bool) -> None:
+        """Note that a handler has succeeded, or has failed for another reason. ``settled()`` stores that."""
+        self._answers[topic, is_success] = requests
 
-    def settled(self, delivery: ClaimedDelivery, *, has_failed: bool) -> bool:
+    def settled(self, delivery: ClaimedDelivery) -> bool:
         """End the outage or line up the next probe, after the result of a delivery was stored.
 
-        A probe that has neither failed nor succeeded, such as a duplicate, is followed by the next one
-        at once. Return whether the service is down.
+        A probe that shows nothing about the service, such as a duplicate or an invalid message, is
+        followed by the next one at once. Return whether the service is down.
         """
-        if not (self._seen or self._succeeded):
+        if not (self._seen or self._answers):
             return False
-        self._note_successes(delivery)
+        self._store_answers(delivery)
         topic = self._consumer.outage_topic(delivery.message) if delivery.message else ""
         if self.is_down(topic):
-            self._change(topic, partial(self._line_up, at_once=not has_failed))
+            self._change(topic, partial(self._line_up, at_once=topic not in self._failed))
         return self.is_down(topic)
 
-    def _note_successes(self, latest: ClaimedDelivery) -> None:
-        while self._succeeded:
-            topic, has_requested = self._succeeded.popitem()
+    def _store_answers(self, latest: ClaimedDelivery) -> None:
+        while self._answers:
+            (topic, is_success), requests = self._answers.popitem()
             if topic not in self._seen:  # The task had not been imported when it was claimed.
                 self._seen[topic] = self._rows(topic).first()
             seen = self._seen[topic]
             if seen is None:
                 continue
-            has_failures = seen.since or seen.failures > seen.cleared
-            if not has_failures:
+            is_news = seen.since or (is_success and seen.failures > seen.cleared)
+            if not is_news:
                 continue
+            has_requested = requests.has_succeeded or (requests.has_failed and not is_success)
             if not has_requested and self._needs_request(seen):
                 continue
-            if self._change(topic, partial(_clear, seen.failures)):
+            if self._change(topic, partial(_clear, seen.failures) if is_success else _end):
                 self._store.end_hold(concerned_by(seen), latest.id)
 
     def _needs_request(self, outage: Outage) -> bool:
@@ -254,18 +258,23 @@ class Services:
         return as_parameter(time, connections[self._store.database.alias])
 
 
-def _clear(seen: int, outage: Outage, _now: datetime) -> bool:
+def _end(outage: Outage, _now: datetime) -> bool:
+    """Note an answer of the service, and return whether it ends a hold."""
+    was_down = is_down(outage)
+    outage.in_a_row = 0
+    outage.since = None
+    return was_down
+
+
+def _clear(seen: int, outage: Outage, now: datetime) -> bool:
     """Note the success of an attempt that began after ``seen`` failures. Return whether it ends a hold.
 
     Later failures are not cleared. Otherwise a slow request from before the outage would make the
     failures of healthy messages count as attempts.
     """
-    was_down = is_down(outage)
     outage.cleared = max(outage.cleared, seen)
-    outage.in_a_row = 0
-    outage.since = None
     outage.needs_request = False
-    return was_down
+    return _end(outage, now)
 
 
 def _log(name: str, consumer: str, outage: Outage) -> None:
@@ -278,7 +287,7 @@ def _log(name: str, consumer: str, outage: Outage) -> None:
         )
     else:
         logger.warning(
-            "%s continues, because a message has succeeded.",
+            "%s continues, because its service has answered.",
             name,
             extra={"event": "service_back", "consumer": consumer},
         )

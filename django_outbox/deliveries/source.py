@@ -112,9 +112,9 @@ class LeasedDelivery:
         except DatabaseError:  # Storing the delivery's result reports the outage of the database.
             return SHORTEST_PAUSE
 
-    def note_success(self, topic: str, requests: Requests) -> None:
-        """Note that the service works."""
-        self.services.note_success(topic, requests)
+    def note_answer(self, topic: str, requests: Requests, *, is_success: bool) -> None:
+        """Note that the service is up."""
+        self.services.note_answer(topic, requests, is_success=is_success)
 
     def hold_consumer(self, message: Message, delay: timedelta) -> None:
         """Postpone all messages of this message's consumer or task."""
@@ -265,7 +265,7 @@ class DatabaseSource(Source):
                 delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
             )
         leased.state = _State.LOST
-        self._settled(leased, is_stored=is_stored, blocks=False, has_failed=False)
+        self._settled(leased, is_stored=is_stored, blocks=False)
 
     def decode(self, item: Incoming) -> Message:
         """Return the delivery's message, which was loaded from the outbox when it was claimed.
@@ -439,7 +439,7 @@ class DatabaseSource(Source):
                 has_lease, _ = self._database.retrying(
                     lambda: self._store.finish([leased.delivery])
                 )
-        self._settled(leased, is_stored=has_lease, blocks=False, has_failed=False)
+        self._settled(leased, is_stored=has_lease, blocks=False)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
@@ -540,9 +540,7 @@ class DatabaseSource(Source):
             self._has_crash_retry_lock = False
             self._claimer.crash_retry_lock.release()
 
-    def _settled(
-        self, leased: LeasedDelivery, *, is_stored: bool, blocks: bool, has_failed: bool = True
-    ) -> None:
+    def _settled(self, leased: LeasedDelivery, *, is_stored: bool, blocks: bool) -> None:
         """Forget a delivery whose attempt has ended, and give up the claimed ones that must now wait.
 
         ``is_stored`` says whether its result was written, and ``blocks`` whether it still blocks the
@@ -555,7 +553,7 @@ class DatabaseSource(Source):
             if blocks or not is_stored:
                 self._lose(self._successors([leased]))
         try:
-            is_down = leased.services.settled(leased.delivery, has_failed=has_failed)
+            is_down = leased.services.settled(leased.delivery)
             if not self._leased:
                 leased.limiter.finish()
         except DatabaseError:  # The next claim reports it, and a later probe makes up for this.

@@ -281,9 +281,9 @@ class Outage(models.Model):
     # The number of all failures, and how many had happened when the latest successful attempt began.
     failures = models.BigIntegerField(default=0)
     cleared = models.BigIntegerField(default=0)
-    # The number of messages that have failed for the first time since the last success.
+    # The number of messages that have failed for the first time since the service last answered.
     in_a_row = models.PositiveIntegerField(default=0)
-    # The first failure since the last success, or NULL if there was none.
+    # The first failure since the service last answered, or NULL if there was none.
     since = models.DateTimeField(null=True)
     # No message is tried before this time while the consumer waits.
     probe_at = models.DateTimeField(db_default=DatabaseNow())

@@ -174,7 +174,9 @@ def result_of(consumer: Consumer, message: Message) -> Result:
         result: Result = attempt.process()
     except BaseException as error:
         result = attempt.catch(error)
-    return attempt.apply_outage_on(result)
+    result = attempt.apply_outage_on(result)
+    attempt.note_answer(result)
+    return result
 
 
 def _is_outbox_down() -> bool:

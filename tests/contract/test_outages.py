@@ -20,7 +20,15 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.exceptions import CallRefused, OutcomeUnknown, RejectMessage, TimeLimitExceeded
+from django_outbox.exceptions import (
+    CallRefused,
+    MalformedMessage,
+    OutcomeUnknown,
+    PostponeMessage,
+    RejectMessage,
+    RetryMessage,
+    TimeLimitExceeded,
+)
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -51,12 +59,15 @@ class Service:
 
     def __init__(self, **options):
         self.is_down, self.refused, self.calls = True, set(), []
+        self.errors = {}
         consumer("order.#", name="ledger", outage_on=ConnectionError, **options)(self.handle)
 
     def handle(self, given):
         messages = given if isinstance(given, list) else [given]
         numbers = [each.payload["n"] for each in messages]
         self.calls.append(numbers[0])
+        for number in self.errors.keys() & numbers:
+            raise self.errors[number]
         if self.is_down or self.refused.intersection(numbers):
             raise ConnectionRefusedError("Jane Doe")
         for each in messages:
@@ -167,6 +178,53 @@ def test_an_outage_error_counts_an_attempt_only_while_other_messages_succeed():
         after(2)
     assert (booked(), states()[0]) == ([1, 2], ("dead", 2))
     assert [each.code for each in problems() if each.code == "service_down"] == []
+
+
+@pytest.mark.parametrize(
+    "error",
+    [ValueError(), RejectMessage("no"), RetryMessage(), PostponeMessage(timedelta(hours=1))],
+    ids=lambda error: type(error).__name__,
+)
+def test_a_probe_that_the_service_refuses_ends_the_outage(error):
+    service = Service(max_attempts=1)
+    send(*range(12))
+    consume()
+    service.is_down, service.errors = False, dict.fromkeys(range(1, 12), error)
+    after(2)
+    assert (booked(), Outage.objects.get().since) == ([0], None)
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 8}])
+def test_failures_between_refusals_are_not_in_a_row(options):
+    service = Service(max_attempts=1, **options)
+    service.is_down, service.refused = False, {0, 2, 4, 6}
+    service.errors = dict.fromkeys([1, 3, 5], ValueError())
+    send(*range(8))
+    consume()
+    assert booked() == [7]
+
+
+def test_a_handler_that_fails_before_its_request_costs_the_waiting_messages_no_attempt():
+    service = Service(max_attempts=1)
+    send(*range(5))
+    consume()
+    for number in (5, 6, 7):
+        service.errors[number] = KeyError()
+        send(number)
+        after(2), after(2)
+    assert states() == [("pending", 0)] * 5 + [("dead", 1)] * 3
+
+
+@pytest.mark.parametrize("error", [TimeLimitExceeded("too long"), MalformedMessage("body", "is")])
+def test_a_probe_without_an_answer_ends_no_outage_and_is_followed_by_another_at_once(error):
+    service = Service(max_attempts=1)
+    service.errors = {3: error}
+    send(0, 1, 2)
+    consume()
+    send(3)
+    after(2)
+    assert service.calls == [0, 1, 2, 3, 0]
+    assert Outage.objects.get().in_a_row == outages.IN_A_ROW
 
 
 @pytest.mark.slow
@@ -423,6 +481,25 @@ def test_only_a_request_ends_an_outage_of_requests(orders):
     down.clear()
     after(2)
     assert set(states()) == {("done", 1)}
+
+
+@pytest.mark.parametrize("makes_request", [True, False])
+def test_only_a_refused_request_and_no_other_error_ends_an_outage_of_requests(makes_request):
+    @consumer("order.#", name="ledger", mode="seen", max_attempts=1, outage_on=ConnectionError)
+    def pay(message):
+        def request(key):
+            raise CallRefused from (ConnectionError() if message.payload["n"] else None)
+
+        if message.payload["n"] or makes_request:
+            once_outside(message, request)
+        raise ValueError
+
+    send(1, 2, 3)
+    consume()
+    send(0)
+    after(2)
+    assert states()[3] == ("dead", 1)
+    assert Outage.objects.get().in_a_row == (0 if makes_request else outages.IN_A_ROW)
 
 
 def test_any_success_ends_an_outage_once_no_failed_request_is_left():

@@ -401,8 +401,8 @@ class DurableAttempt(Attempt):
         if isinstance(result, Failed) and result.holds_consumer and result.delay:
             self.lease.hold_consumer(self.message, result.delay)
         applies = store_outcome(self.lease, self.message, ended)
-        if result is Processed.HANDLED and self.task_options.outage_on:
-            self.apply_outage_on(result)
+        if self.task_options.outage_on:
+            self.note_answer(result)
         if applies and result not in (failures.REVOKED, failures.EXPIRED):
             self.record(result, ended.disposition)
         return applies

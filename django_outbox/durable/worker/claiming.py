@@ -185,7 +185,7 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
     result = ended.result
     applies = attempt.settle(ended)
     with suppress(DatabaseError):  # Places and probes are counted again anyway.
-        leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))
+        leased.services.settled(leased.delivery)
         leased.limiter.finish()
     is_dead = applies and ended.outcome is RunOutcome.FAILED and ended.cause not in DISCARDING
     if is_dead and isinstance(result, Failed):

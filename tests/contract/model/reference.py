@@ -324,7 +324,7 @@ class Reference:
         entry, is_duplicate = self.entries.get((place, number)), (place, number) in self.effects
         is_held = entry is not None and entry.token == token
         message, service = self.messages[number], self.services[place]
-        if answer in (None, EXPIRE):  # The next probe need not wait.
+        if answer != OUTAGE:  # The next probe need not wait.
             service.may_probe = True
         if answer == EXPIRE:
             if is_held:
@@ -345,9 +345,13 @@ class Reference:
             self.seen[f"{place}: duplicate"] += 1
             self.answers[token, number] = SUCCEED
         known = self.known[token]
-        is_news = known.is_failing or known.failures > known.cleared
-        if is_held and answer == SUCCEED and is_news:
-            self._service_worked(place, known)
+        is_news = is_held and (known.is_failing or known.failures > known.cleared)
+        if answer != SUCCEED:
+            is_news = known.is_failing and answer in (FAIL, REJECT, BAN)
+        if is_news:
+            self._service_answered(place)
+        if answer == SUCCEED and is_news:
+            service.cleared = max(service.cleared, known.failures)
         elif is_held and answer == OUTAGE and self._service_failed(entry):
             self.answers[token, number] = FAIL
         elif answer == BAN:
@@ -360,7 +364,7 @@ class Reference:
             self.deaths[place, number] += 1
         if is_held and answer == OUTAGE and entry.status == OPEN and not entry.is_delayed:
             entry.is_delayed = entry.waits_for_service = True
-        if answer == OUTAGE or known.is_down or (is_held and answer == SUCCEED and is_news):
+        if answer == OUTAGE or known.is_down or is_news:
             self.known[token] = replace(service)
 
     def _service_failed(self, entry):
@@ -374,13 +378,12 @@ class Reference:
         service.is_failing, service.may_probe = True, False
         return False
 
-    def _service_worked(self, place, known):
+    def _service_answered(self, place):
         service = self.services[place]
         for each in self.at(place) if service.is_down else ():
             if each.waits_for_service and each.is_delayed:
                 self.seen[f"{place}: due after an outage"] += 1
                 each.is_delayed = None if self.has_locks or each.is_blocked else False
-        service.cleared = max(service.cleared, known.failures)
         service.in_a_row, service.is_failing = 0, False
 
     def _expired(self, entry):

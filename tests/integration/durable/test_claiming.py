@@ -3,7 +3,7 @@
 import signal
 
 import pytest
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.worker import state
 from django.db import InterfaceError, connection
 
@@ -191,6 +191,16 @@ def test_an_outage_starts_no_new_call_and_counts_no_attempt(durable, in_outage):
     in_outage.delay(2), durable.work()
     assert 2 not in booked()
     assert {each.attempts for each in Delivery.objects.all()} == {0}
+
+
+@pytest.mark.parametrize("error", [ValueError, Reject])
+def test_a_probe_that_fails_for_another_reason_ends_the_outage(durable, error):
+    pay = paying(durable, *[ConnectionError] * IN_A_ROW, error, outage_on=ConnectionError)
+    for _ in range(IN_A_ROW):
+        pay.delay(), durable.work()
+    Outage.objects.update(probe_at=in_seconds(-1))
+    pay.delay(2), durable.work()
+    assert (2 in booked(), Outage.objects.get().since) == (True, None)
 
 
 def test_a_probe_that_succeeds_ends_the_outage(durable, in_outage):
