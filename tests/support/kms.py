@@ -53,6 +53,7 @@ class Service:
     #: Makes the service refuse to decrypt what the key has encrypted so far.
     revoke: Callable[[str], object]
     #: For a stub: functions that see the path and the answer of each request, and may change it.
+    #: The answer's key ``http_status`` replaces its status.
     observers: list[Callable[[str, Any], object]] = field(default_factory=list)
 
 
@@ -152,6 +153,7 @@ def _stub(answer: Callable[..., tuple[int, Any]], observers: Any, tls: Any = Non
             )
             for observe in observers:
                 observe(urlsplit(self.path).path, content)
+            status = content.pop("http_status", status)
             self.send_response(status)
             if status == 401:
                 here = f"https://{self.headers['Host']}"
@@ -172,6 +174,13 @@ def _stub(answer: Callable[..., tuple[int, Any]], observers: Any, tls: Any = Non
         threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
         yield server.server_port
         server.shutdown()
+
+
+@contextmanager
+def failing_aws(status: int, code: str, observers: Any) -> Iterator[int]:
+    """Answer every request with this error of AWS, and yield the port."""
+    with _stub(lambda *request: (status, {"__type": code}), observers) as port:
+        yield port
 
 
 @contextmanager

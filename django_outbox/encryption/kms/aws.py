@@ -20,7 +20,7 @@ class AwsKms(VendorService):
     example = "alias/shop, a key id or an ARN"
 
     def connect(self) -> Any:
-        """Create a boto3 KMS client that does not retry, so that an outage is reported quickly."""
+        """Create a boto3 KMS client in AWS's standard retry mode, which makes three attempts."""
         from boto3.session import Session
         from botocore.config import Config
 
@@ -28,7 +28,7 @@ class AwsKms(VendorService):
         config = Config(
             connect_timeout=self.timeout,
             read_timeout=self.timeout,
-            retries={"total_max_attempts": 1},
+            retries={"mode": "standard"},
         ).merge(options.pop("config", Config()))
         # boto3's default session is not thread-safe.
         return Session().client("kms", config=config, **options)

@@ -28,13 +28,13 @@ class AzureKeyVault(VendorService):
         super().__init__(**options)
 
     def connect(self) -> Any:
-        """Create a ``KeyClient`` that does not retry, so that an outage is reported quickly."""
+        """Create a ``KeyClient`` that makes three attempts, so that an outage is still reported quickly."""
         from azure.keyvault.keys import KeyClient
 
         options: dict[str, Any] = {
             "connection_timeout": self.timeout,
             "read_timeout": self.timeout,
-            "retry_total": 0,
+            "retry_total": 2,
             **self.options,
         }
         if "credential" not in options:

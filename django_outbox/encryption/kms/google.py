@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from collections.abc import Callable
+from time import sleep
+from typing import Any, Final
 
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.kms.base import VendorService, Wrapped
+
+#: The seconds before each retry. The client's own retries would go on for a minute.
+_PAUSES: Final = (0.1, 0.5)
 
 
 class GoogleCloudKms(VendorService):
@@ -28,8 +33,15 @@ class GoogleCloudKms(VendorService):
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
         """Encrypt the bytes with the primary version of the Cloud KMS key ``name``."""
+        return Wrapped(name, _retried(self._encrypt, self.checked(name), plaintext))
+
+    def unwrap(self, name: str, ciphertext: bytes) -> bytes:
+        """Decrypt a ciphertext from ``wrap()`` with the Cloud KMS key ``name``."""
+        return _retried(self._decrypt, self.checked(name), ciphertext)
+
+    def _encrypt(self, name: str, plaintext: bytes) -> bytes:
         request = {
-            "name": self.checked(name),
+            "name": name,
             "plaintext": plaintext,
             "plaintext_crc32c": crc32c(plaintext),
         }
@@ -39,12 +51,11 @@ class GoogleCloudKms(VendorService):
             and answer.ciphertext_crc32c == crc32c(answer.ciphertext)
         ):
             raise _corrupted()
-        return Wrapped(name, answer.ciphertext)
+        return bytes(answer.ciphertext)
 
-    def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt a ciphertext from ``wrap()`` with the Cloud KMS key ``name``."""
+    def _decrypt(self, name: str, ciphertext: bytes) -> bytes:
         request = {
-            "name": self.checked(name),
+            "name": name,
             "ciphertext": ciphertext,
             "ciphertext_crc32c": crc32c(ciphertext),
         }
@@ -52,6 +63,28 @@ class GoogleCloudKms(VendorService):
         if answer.plaintext_crc32c != crc32c(answer.plaintext):
             raise _corrupted()
         return bytes(answer.plaintext)
+
+
+def _retried(send: Callable[[str, bytes], bytes], name: str, data: bytes) -> bytes:
+    """Send a request, and repeat it after a transient error, a timeout or a wrong checksum.
+
+    See https://cloud.google.com/kms/docs/data-integrity-guidelines
+    """
+    __traceback_hide__ = True
+    from google.api_core.exceptions import GatewayTimeout
+    from google.api_core.retry import if_transient_error
+    from requests import Timeout
+
+    for pause in _PAUSES:
+        try:
+            return send(name, data)
+        except Exception as error:
+            is_damaged = isinstance(error, KeyringError) and error.cause == "unreachable"
+            is_late = isinstance(error, GatewayTimeout | Timeout)
+            if not (is_damaged or is_late or if_transient_error(error)):
+                raise
+        sleep(pause)
+    return send(name, data)
 
 
 def _corrupted() -> KeyringError:

@@ -232,6 +232,46 @@ def test_a_multi_region_key_is_used_in_the_clients_region(restart, key, region):
         assert aws.unwrap(arn.format("eu-west-1"), b"wrapped") == b"key"
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("service", ["aws"], indirect=True)
+@pytest.mark.parametrize(
+    ("code", "attempts"), [("ThrottlingException", 3), ("AccessDeniedException", 1)]
+)
+def test_aws_is_asked_again_only_after_a_transient_error(restart, kms_key, code, attempts):
+    requests = []
+    with servers.failing_aws(400, code, [lambda path, answer: requests.append(path)]) as port:
+        restart(port)
+        with pytest.raises(KeyringError, match=code):
+            keyring()
+    assert len(requests) == attempts
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("service", "fault"),
+    [
+        ("google", {"http_status": 503}),
+        ("google", {"http_status": 429}),
+        ("google", {"plaintextCrc32c": "1"}),
+        ("azure", {"http_status": 503}),
+    ],
+    indirect=["service"],
+)
+def test_one_bad_answer_is_no_outage(service, restart, kms_key, fault):
+    faults = [fault]
+
+    def spoil(path, answer):
+        if faults and "error" not in answer:
+            answer.update(faults.pop())
+
+    restart()
+    service.observers.append(spoil)
+    try:
+        assert (keyring().primary.kid, faults) == ("a", [])
+    finally:
+        service.observers.remove(spoil)
+
+
 def test_the_checksum_matches_rfc_3720():
     assert [crc32c(bytes(32)), crc32c(bytes(range(32)))] == [0x8A9136AA, 0x46DD794E]
 
