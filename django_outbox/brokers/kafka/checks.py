@@ -46,8 +46,8 @@ _SAFE_VALUES: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
     "allow.auto.create.topics": (
         _FALSE,
         (
-            "reading a missing dead-letter topic can create it with the brokers' default retention, and Kafka"
-            " then deletes old dead letters"
+            "a misspelt topic is created, and nobody reads its events. A missing dead-letter topic is created"
+            " with the brokers' default retention, and Kafka then deletes old dead letters"
         ),
     ),
     "delivery.report.only.error": (

@@ -171,8 +171,13 @@ class KafkaOptions:
 
     @property
     def _connecting(self) -> dict[str, Any]:
-        # We log an outage once, so suppress the client's log line for each connection attempt.
-        return {"bootstrap.servers": ",".join(self.servers), "log_level": 2}
+        return {
+            "bootstrap.servers": ",".join(self.servers),
+            # We log an outage once, so suppress the client's log line for each connection attempt.
+            "log_level": 2,
+            # By default, a producer lets the brokers create any topic that it names, even a misspelt one.
+            "allow.auto.create.topics": False,
+        }
 
 
 def properties(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:

@@ -50,6 +50,18 @@ def cluster():
     made.stop()
 
 
+@pytest.mark.slow
+def test_a_misspelt_topic_is_not_created_although_the_brokers_would_allow_it(cluster):
+    misspelt = options(cluster) | {"TOPICS": "evnets", "CONFIRM_TIMEOUT": 8}
+    with closing(KafkaPublisher("default", misspelt)) as publisher:
+        [receipt] = publisher.publish([make_message()])
+    assert (receipt.cause, receipt.is_unroutable) == (Cause.NO_DESTINATION, True)
+    topics = confluent_kafka.Producer({"bootstrap.servers": cluster.address}).list_topics(
+        timeout=30
+    )
+    assert "evnets" not in topics.topics
+
+
 def thorough(value):
     return pytest.param(value, marks=pytest.mark.thorough)
 

@@ -17,7 +17,7 @@ from confluent_kafka import KafkaError
 
 from django_outbox.brokers.kafka.options import KafkaOptions, queue_of
 from django_outbox.brokers.kafka.source import KafkaSource
-from django_outbox.transports import SourceUnavailable
+from django_outbox.transports import SourceMisconfigured, SourceUnavailable
 from tests.support.children import Child
 from tests.support.kafka import FaultyCluster, Group
 from tests.support.threads import wait_until
@@ -56,6 +56,14 @@ def test_a_group_without_a_coordinator_is_an_outage_until_it_has_one(group, conf
         assert not source.is_drained()
         group.broker.stop_failing("coordinator")
         wait_until(lambda: joins(source), "it has joined")
+
+
+@pytest.mark.slow
+def test_a_consumer_refuses_a_misspelt_topic_and_does_not_create_it(group):
+    group.options = replace(group.options, topics={"#": "evnets"})
+    for _ in range(2):  # The second consumer would find a topic that the first has created.
+        with source_of(group, {}) as source, pytest.raises(SourceMisconfigured, match="evnets"):
+            source.fetch(1, 0.05)
 
 
 def test_closing_the_source_does_not_wait_for_a_client_that_hangs(group, monkeypatch):
