@@ -29,7 +29,7 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.dead_letters.actions import outline
 from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.messages.story import Progress, Receiver, Story
 from django_outbox.operations.messages.task_names import task_of
@@ -122,7 +122,7 @@ def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> lis
     rows: dict[int, StoredFailure] = {}
     for letter in letters:
         with suppress(MalformedMessage, ValueError, RecursionError), bound_to_outbox():
-            rows |= {row.pk: row for row in failures_of(read(letter))}
+            rows |= {row.pk: row for row in failures_of(outline(letter))}
     return [shown_failure(row, revealed=revealed) for row in rows.values() if row.exception]
 
 

@@ -45,6 +45,12 @@ def plaintext_fields(topic: str, version: int, payload: Any) -> Iterator[tuple[M
                     yield mark, field
 
 
+def has_marked_fields(topic: str, version: int) -> bool:
+    """Return whether a payload of this topic and version can have a personal or forbidden field."""
+    event_types = _event_types_for(topic, version)
+    return any(each.sensitive_fields.any(mark) for each in event_types for mark in _PROBLEMS)
+
+
 def plaintext_in_envelope(payload: Any) -> Iterator[Member]:
     """If the payload is a whole CloudEvent, yield the plaintext fields that its own event type marks.
 

@@ -17,7 +17,7 @@ from django_outbox.messages.routing import (
     MAIL,
 )
 from django_outbox.producer.validation import storage_problem
-from django_outbox.transports.wire import refuse_too_large, require_json
+from django_outbox.transports.wire import require_json
 
 #: The first words of the topics whose rows run the project's tasks, or count as verified webhooks or its mail.
 _RESERVED: Final = (DJANGO_TASKS, CELERY_TASKS, DURABLE_TASKS, MAIL, INCOMING_WEBHOOKS)
@@ -33,7 +33,6 @@ def refuse_unstorable(message: Message) -> None:
     first_word = message.topic.partition(".")[0]
     if first_word in _RESERVED:
         raise MalformedMessage("type", f"begins with {first_word!r}, which is reserved")
-    refuse_too_large(message.body.encode())
     require_json(message)
     if problem := storage_problem(message.body):
         raise MalformedMessage("data", f"cannot be stored: {problem}")

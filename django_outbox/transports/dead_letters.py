@@ -20,6 +20,7 @@ from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, O
 from django_outbox.messages import Message, event_identity
 from django_outbox.messages.amqp import named_task
 from django_outbox.transports.headers import CAUSE, DEAD_AT, QUEUE, REASON
+from django_outbox.transports.sizes import abridged
 
 
 class Decision(Enum):
@@ -51,8 +52,8 @@ class DeadLetter:
     given_up_at: datetime | None
     headers: Mapping[str, Any] = field(repr=False)
     body: bytes = field(repr=False)
-    decode: Callable[[], Message] = field(repr=False, compare=False)
-    """A function that parses the dead letter into a ``Message``, or raises ``MalformedMessage``."""
+    decode: Callable[[bytes], Message] = field(repr=False, compare=False)
+    """A function that parses the body, or its ``abridged()`` form, or raises ``MalformedMessage``."""
     cause: str = ""
     """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
     row_id: int = 0
@@ -288,7 +289,7 @@ class SeveralStores:
 def letter_of(
     headers: Mapping[str, Any],
     body: bytes,
-    decode: Callable[[], Message],
+    decode: Callable[[bytes], Message],
     *,
     broker_id: object = None,
     topic: str = "",
@@ -298,7 +299,7 @@ def letter_of(
 ) -> DeadLetter:
     """Build a ``DeadLetter`` from a message that was read from a dead-letter queue.
 
-    ``decode`` parses the message, which gives its id and topic. If it raises ``MalformedMessage``,
+    ``decode`` parses a body, which gives its id and topic. If it raises ``MalformedMessage``,
     they are derived from ``broker_id``, ``topic``, the headers and the body instead.
 
     ``reason``, ``queue`` and ``time`` are the broker's record of why, from which queue and when the
@@ -306,7 +307,7 @@ def letter_of(
     """
     task = text_of(named_task(headers))
     try:
-        message = decode()
+        message = decode(abridged(headers, body))
         message_id = message.id
         topic = message.topic
     except MalformedMessage:  # It is malformed, compressed, or a task message without an event.

@@ -64,8 +64,8 @@ from django_outbox.transports.base import (
     Timed,
     Transactional,
 )
+from django_outbox.transports.sizes import OversizedMessage
 from django_outbox.transports.turns import Turns
-from django_outbox.transports.wire import OversizedMessage
 
 logger = get_logger("django_outbox.consumers")
 

@@ -8,17 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import HeaderValue, Message, json_fault, read_json
 from django_outbox.messages.amqp import received_headers
 from django_outbox.messages.cloudevents import PREFIXES, attributes_of, read_event, split_headers
+from django_outbox.transports.sizes import refuse_large_payload, refuse_oversized
 
 _CONTENT_TYPE: Final = "content-type"
-
-
-class OversizedMessage(MalformedMessage):
-    """A received message exceeds ``MAX_MESSAGE_BYTES``. It can be read once that limit is raised."""
 
 
 def encode(message: Message) -> tuple[dict[str, HeaderValue], bytes]:
@@ -33,7 +29,7 @@ def decode(headers: Mapping[str, Any], body: bytes, *, attempt: int = 1) -> Mess
 
     :raises MalformedMessage: It is not a CloudEvent with JSON data, or it exceeds ``MAX_MESSAGE_BYTES``.
     """
-    refuse_too_large(body)
+    refuse_oversized(headers, body)
     attributes, others = split_headers(headers)
     content_type = None
     for name in list(others):
@@ -44,19 +40,10 @@ def decode(headers: Mapping[str, Any], body: bytes, *, attempt: int = 1) -> Mess
 
 
 def require_json(message: Message) -> Message:
-    """Return the message, or raise ``MalformedMessage`` if its body is not valid JSON."""
+    """Return the message, or raise ``MalformedMessage`` if its payload is too large or not valid JSON."""
+    refuse_large_payload(message.body)
     try:
         read_json(message.body)  # The result is not kept, because each handler gets its own copy.
     except (ValueError, RecursionError) as error:
         raise MalformedMessage("body", json_fault(error)) from None
     return message
-
-
-def refuse_too_large(body: bytes) -> None:
-    """Raise ``OversizedMessage`` if the body is larger than ``OUTBOX["MAX_MESSAGE_BYTES"]``."""
-    size = len(body)
-    largest = outbox_settings().max_message_bytes
-    if size > largest:
-        raise OversizedMessage(
-            "body", f"has {size:,} bytes; OUTBOX['MAX_MESSAGE_BYTES'] allows {largest:,}"
-        )

@@ -43,7 +43,7 @@ def dead_in_stats(queue):
 
 def large(**options):
     """Return an event that ``strict_worker()`` cannot store, although the test's own process can."""
-    return foreign({"name": "Lovelace", "note": "x" * 3000}, **options)
+    return foreign({"name": "Lovelace", "note": "x" * 100_000}, **options)
 
 
 def strict_worker(called):

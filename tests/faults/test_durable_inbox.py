@@ -73,7 +73,7 @@ def test_events_take_effect_once_and_in_order_and_bad_ones_hold_up_nothing(recei
 def test_later_events_wait_until_the_readers_dead_letter_is_requeued_or_discarded(receiver, task):
     sender = receiver.sender
     call_command("outbox_topology")
-    requeued = [foreign({"note": "x" * 3000}, aggregate=7), foreign(aggregate=7)]
+    requeued = [foreign({"note": "x" * 100_000}, aggregate=7), foreign(aggregate=7)]
     discarded = [foreign(body='{"tiny": 1e-20000}', aggregate=8), foreign(aggregate=8)]
     sender.send(*discarded)
     ids = sender.send(*requeued, foreign(aggregate=9), task=task)

@@ -9,6 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
+import pika
 import pytest
 from django.db import connection
 
@@ -18,8 +19,10 @@ from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.messages.amqp import to_amqp
+from django_outbox.messages.cloudevents import structured_text
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.transports.headers import POISON
+from django_outbox.transports.sizes import OversizedMessage
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.journeys import consume
 from tests.support.messages import received
@@ -98,6 +101,21 @@ def test_what_it_left_alone_for_another_prefetch_is_not_overtaken(plant):
         assert source.is_lost(second)
         assert not source.is_lost(again)
         assert source.decode(again).id == messages[1].id
+
+
+def test_the_envelope_does_not_count_towards_the_size_limit(plant, outbox_settings):
+    outbox_settings(MAX_MESSAGE_BYTES=1000)
+    consumers = (Consumer(name="ledger", patterns=("#",), handler=lambda message: None),)
+    options = ConsumerOptions((plant.queue,), consumers, plant.topology, plant.connection, 10)
+    properties = pika.BasicProperties(content_type="application/cloudevents+json")
+    for size in (1000, 1001):
+        event = received(body=json.dumps("x" * (size - 2)))
+        plant.send_to_queue(structured_text(event).encode(), properties)
+    with closing(RabbitMQSource(options)) as source:
+        [largest], [larger] = source.fetch(1, PATIENCE), source.fetch(1, PATIENCE)
+        assert len(source.decode(largest).body) == 1000
+        with pytest.raises(OversizedMessage):
+            source.decode(larger)
 
 
 @pytest.mark.full

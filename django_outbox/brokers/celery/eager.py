@@ -19,7 +19,7 @@ from django_outbox.exceptions import MalformedMessage, RejectMessage
 from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.messages import Message
 from django_outbox.runtime.isolation import own_context, run_for_caller
-from django_outbox.transports.wire import refuse_too_large
+from django_outbox.transports.sizes import refuse_large_payload
 
 _NEEDS_MESSAGE: Final = (
     "To call a consumer task directly, pass a Message as its only positional argument:"
@@ -56,7 +56,7 @@ def _event_in(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Messa
         if request.called_directly:
             error.args = (f"{error}. {_NEEDS_MESSAGE}",)
         raise
-    refuse_too_large(message.body.encode())
+    refuse_large_payload(message.body)
     return message
 
 

@@ -395,7 +395,7 @@ def _records(
 
 def _letter(delivery: ReceivedRecord) -> DeadLetter:
     headers, value = headers_of(delivery.record), delivery.record.value or b""
-    decode = partial(from_kafka, headers, value, timestamp=delivery.timestamp)
+    decode = partial(from_kafka, headers, timestamp=delivery.timestamp)
     return letter_of(headers, value, decode, topic=text_of(headers.get(ROUTING_KEY)))
 
 

@@ -52,7 +52,8 @@ from django_outbox.transports.headers import (
     has_poison_mark,
     still_to_wait,
 )
-from django_outbox.transports.wire import refuse_too_large, require_json
+from django_outbox.transports.sizes import refuse_oversized
+from django_outbox.transports.wire import require_json
 
 logger = get_logger("django_outbox.consumers.kafka")
 
@@ -291,7 +292,7 @@ class KafkaSource(Source):
         this queue does not handle are skipped. An invalid record raises ``MalformedMessage``.
         """
         received: ReceivedRecord = item.handle
-        refuse_too_large(item.body)
+        refuse_oversized(item.headers, item.body)
         if received.record.value is None and not has_attributes(item.headers):
             return None
         message = from_kafka(

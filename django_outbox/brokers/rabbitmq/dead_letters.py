@@ -474,17 +474,15 @@ def dead_letter_id(delivery: AmqpDelivery) -> str:
     return str(_letter(delivery).id)
 
 
-def _decode(delivery: AmqpDelivery, queue: str) -> Message:
+def _decode(delivery: AmqpDelivery, queue: str, body: bytes) -> Message:
     """Read a message as the consumer of its queue does, so that its personal fields are found."""
     __traceback_hide__ = True
     properties = delivery.properties
     key = first_routing_key(delivery)
     if queue not in outbox_settings().celery.receive_from:
-        return from_amqp(properties, delivery.body, routing_key=key)
-    is_structured = has_unlabelled_event(properties, delivery.body)
-    return from_amqp(
-        properties, delivery.body, routing_key=key, is_structured=is_structured, unusable={}
-    )
+        return from_amqp(properties, body, routing_key=key)
+    is_structured = has_unlabelled_event(properties, body)
+    return from_amqp(properties, body, routing_key=key, is_structured=is_structured, unusable={})
 
 
 def _letter(delivery: AmqpDelivery) -> DeadLetter:

@@ -54,7 +54,8 @@ from django_outbox.transports.headers import (
     still_to_wait,
 )
 from django_outbox.transports.queues import consumers_of
-from django_outbox.transports.wire import refuse_too_large, require_json
+from django_outbox.transports.sizes import refuse_oversized
+from django_outbox.transports.wire import require_json
 
 logger = get_logger("django_outbox.consumers.rabbitmq")
 
@@ -229,7 +230,7 @@ class RabbitMQSource(Source):
         delivery: AmqpDelivery = item.handle
         if delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
             return None
-        refuse_too_large(item.body)
+        refuse_oversized(item.headers, item.body)
         if delivery.properties.fault:
             raise MalformedMessage("message:", delivery.properties.fault)
         if item.consumer is not None:

@@ -50,7 +50,7 @@ from django_outbox.messages.received import NotStorableYet
 from django_outbox.tenants import in_served_outbox, tenant_of
 from django_outbox.transports.dead_letters import RawLetter
 from django_outbox.transports.handling import log_dead_letter
-from django_outbox.transports.wire import OversizedMessage
+from django_outbox.transports.sizes import OversizedMessage
 
 #: The seconds after which a dead letter that could not be kept is tried again.
 _DEAD_LETTER_AGAIN: Final = 30.0

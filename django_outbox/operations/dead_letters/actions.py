@@ -40,6 +40,7 @@ from django_outbox.transports.dead_letters import (
     SeveralStores,
     Visit,
 )
+from django_outbox.transports.sizes import OversizedMessage, abridged, refuse_oversized
 
 logger = get_logger("django_outbox.operations.dead_letters")
 
@@ -412,12 +413,22 @@ def shortfall(queue: str, visit: Visit) -> str:
 def read(letter: DeadLetter) -> Message:
     """Return the event in a dead letter, including an event that was sent as a Celery task.
 
-    :raises MalformedMessage: If the dead letter does not contain a valid event.
+    :raises MalformedMessage: If the dead letter does not contain a valid event, or is too large to be parsed.
     """
-    headers = letter.headers
-    if is_task_message(headers):
-        return from_task_message(headers, letter.body, letter.topic)
-    return letter.decode()
+    refuse_oversized(letter.headers, letter.body)
+    return event_in(letter, letter.body)
+
+
+def outline(letter: DeadLetter) -> Message:
+    """Do what ``read()`` does for a caller that needs no payload. This accepts a dead letter of any size."""
+    return event_in(letter, abridged(letter.headers, letter.body))
+
+
+def event_in(letter: DeadLetter, body: bytes) -> Message:
+    """Parse this body of the dead letter whatever its size, or raise ``MalformedMessage``."""
+    if is_task_message(letter.headers):
+        return from_task_message(letter.headers, body, letter.topic)
+    return letter.decode(body)
 
 
 def _masked(message: Message) -> str:
@@ -437,6 +448,8 @@ def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str
         message = read(letter)
         hide_arguments(message.topic, message.payload)
         return show(message)
+    except OversizedMessage as error:
+        return f"Not shown, because the {error}."
     except (MalformedMessage, ValueError, RecursionError) as error:
         why = str(error) if isinstance(error, MalformedMessage) else f"body {json_fault(error)}"
         size = f"{len(letter.body):,} bytes"

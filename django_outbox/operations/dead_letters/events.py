@@ -11,11 +11,11 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
-from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.dead_letters.actions import event_in
 from django_outbox.operations.dead_letters.content import content_of, raw_in
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from django_outbox.producer.validation import write_json
-from django_outbox.transports.dead_letters import MovableStore, RawLetter
+from django_outbox.transports.dead_letters import DeadLetter, MovableStore, RawLetter
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +59,23 @@ class StoredEvent:
 def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterator[StoredEvent]:
     """Yield the event in each row, and skip the rows that contain something else, such as a task.
 
+    Even an oversized event is parsed, because an erasure must find it. For ``unread``, see ``stored_letters()``.
+    """
+    __traceback_hide__ = True
+    for row, raw, letter in stored_letters(rows, unread):
+        try:
+            message = event_in(letter, letter.body)
+            read_json(message.body)
+        except MalformedMessage, ValueError, RecursionError:
+            continue
+        yield StoredEvent(row, message, raw, letter.body)
+
+
+def stored_letters(
+    rows: Iterable[StoredDeadLetter], unread: list[int]
+) -> Iterator[tuple[StoredDeadLetter, RawLetter, DeadLetter]]:
+    """Yield each row with its content and its dead letter.
+
     The id of a row is appended to ``unread`` if its content cannot be decrypted, or if its queue is no
     longer in the settings.
     """
@@ -74,13 +91,7 @@ def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterat
         if raw is None or not isinstance(store, MovableStore):
             unread.append(row.pk)
             continue
-        letter = store.restore(raw)
-        try:
-            message = read(letter)
-            read_json(message.body)
-        except MalformedMessage, ValueError, RecursionError:
-            continue
-        yield StoredEvent(row, message, raw, letter.body)
+        yield row, raw, store.restore(raw)
 
 
 def _replace(holder: Any, old: Any, new: Any) -> bool:

@@ -46,6 +46,7 @@ from django_outbox.operations.receivers import (
 )
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
+from django_outbox.transports.sizes import abridged
 
 
 class _Failure(Protocol):
@@ -61,12 +62,13 @@ class _Failure(Protocol):
 def message_in(letter: DeadLetter) -> Message:
     """Return the message as an inbox identifies it, with the earliest time at which it is known to exist."""
     __traceback_hide__ = True
+    body = abridged(letter.headers, letter.body)
     try:
         if letter.task:
             headers = {"ce-id": str(letter.id), **letter.headers}
-            message = from_task_message(headers, letter.body, letter.task)
+            message = from_task_message(headers, body, letter.task)
         else:
-            message = letter.decode()
+            message = letter.decode(body)
     except MalformedMessage, ValueError, RecursionError:
         # Its consumer may have its own decoder or serializer.
         message = Message(id=letter.id, event_id=str(letter.id), topic=letter.topic, body="")

@@ -32,7 +32,7 @@ from django_outbox.databases.features import size_limit
 from django_outbox.databases.rows import sized_chunks
 from django_outbox.deliveries.gaps import edit_series, note_arrived
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.event_types.plaintext import plaintext_fields
+from django_outbox.event_types.plaintext import has_marked_fields, plaintext_fields
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.foundation.background.agenda import agenda
 from django_outbox.foundation.logs import class_name, message_count_text
@@ -45,7 +45,7 @@ from django_outbox.messages.amqp import named_task
 from django_outbox.messages.counts import counts_in
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.models.encrypted_json import verify_key
-from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.dead_letters.actions import event_in, outline
 from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.inboxes import message_in
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
@@ -72,6 +72,7 @@ from django_outbox.transports.dead_letters import (
     Visit,
 )
 from django_outbox.transports.headers import dead_letter_headers
+from django_outbox.transports.sizes import abridged
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import QueueMonitor
@@ -383,11 +384,14 @@ def _has_plaintext(letter: DeadLetter) -> bool:
     if letter.cause == Cause.INVALID:  # The reader gives this cause only for such a field.
         return True
     headers = letter.headers
+    body = abridged(headers, letter.body)
     try:
         if named_task(headers) and "id" in headers:  # Another program's call has no header ce-id.
-            message = from_task_message(headers, letter.body, letter.topic, str(headers["id"]))
+            message = from_task_message(headers, body, letter.topic, str(headers["id"]))
         else:
-            message = read(letter)
+            message = event_in(letter, body)
+        if body != letter.body:  # The payload is too large to be searched.
+            return has_marked_fields(message.topic, message.schema_version)
         return any(plaintext_fields(message.topic, message.schema_version, message.payload))
     except MalformedMessage, ValueError, RecursionError:
         return False
@@ -395,7 +399,7 @@ def _has_plaintext(letter: DeadLetter) -> bool:
 
 def _tenant(letter: DeadLetter) -> str | None:
     try:
-        name = tenant_of(read(letter))
+        name = tenant_of(outline(letter))
     except MalformedMessage:
         header = letter.headers.get(TENANT_HEADER)
         name = None if header is None else str(header)

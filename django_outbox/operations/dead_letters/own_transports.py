@@ -77,7 +77,7 @@ class OwnStore:
     def restore(self, raw: RawLetter) -> DeadLetter:
         """Rebuild a ``DeadLetter`` from its data in the database."""
         headers, body, added = _parts(raw)
-        parse = partial(decode, headers, body)
+        parse = partial(decode, headers)
         return letter_of({**headers, **added}, body, parse, broker_id=headers.get("ce-id"))
 
     @contextmanager

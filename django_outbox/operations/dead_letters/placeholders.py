@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from uuid import UUID
 
 from django.db.models import OuterRef, QuerySet, Subquery
 
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import placeholders
+from django_outbox.exceptions import MalformedMessage
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessage, StoredDeadLetter
-from django_outbox.operations.dead_letters.events import stored_events
+from django_outbox.operations.dead_letters.actions import outline
+from django_outbox.operations.dead_letters.events import stored_letters
 
 
 def aggregates_of(deliveries: QuerySet[Delivery]) -> dict[UUID, str]:
@@ -37,7 +40,9 @@ def aggregates_of(deliveries: QuerySet[Delivery]) -> dict[UUID, str]:
         letters = StoredDeadLetter.objects.using(alias).filter(status=DeadLetterStatus.DEAD)
         pairs = letters.values_list("id", "message_id")
         wanted = (letters.filter(pk=pk) for pk, it in pairs if placeholders.id_for(it) in unnamed)
-        for event in stored_events((row for each in wanted for row in each), unread=[]):
-            name = f"{event.message.aggregate_type}:{event.message.aggregate_id}"
-            found[placeholders.id_for(event.row.message_id)] = name
+        for row, _, letter in stored_letters((row for each in wanted for row in each), unread=[]):
+            with suppress(MalformedMessage, ValueError, RecursionError):
+                event = outline(letter)
+                name = f"{event.aggregate_type}:{event.aggregate_id}"
+                found[placeholders.id_for(row.message_id)] = name
     return found

@@ -34,8 +34,8 @@ from django_outbox.operations.dead_letters.actions import (
     chunks_of,
     groups_of,
     log_change,
+    outline,
     page_of,
-    read,
     unsent_of,
 )
 from django_outbox.operations.dead_letters.content import raw_in
@@ -417,7 +417,7 @@ class DeadLetterTable:
             try:
                 if configured():  # A clone's copy would run in the original tenant.
                     with bound_to_outbox(), suppress(MalformedMessage):
-                        refuse_misplaced(read(self._with_body(queue, row)))
+                        refuse_misplaced(outline(self._with_body(queue, row)))
                 raws.append(raw_in(row))
             except TenantRefused as error:
                 visit.refused[str(error)] += 1

@@ -2,6 +2,9 @@
 
 import base64
 import json
+import tracemalloc
+import zlib
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
@@ -11,8 +14,9 @@ import pytest
 from django.test import override_settings
 
 from django_outbox import enqueue
-from django_outbox.brokers.celery.events.arrivals import arrival_of
-from django_outbox.brokers.celery.events.format import ARGS_REPR
+from django_outbox.brokers.celery.events.arrivals import arrival_of, outline_of
+from django_outbox.brokers.celery.events.format import ARGS_REPR, to_celery
+from django_outbox.brokers.celery.events.received_call import Properties, ReceivedCall
 from django_outbox.brokers.rabbitmq.dead_letters import _letter, _taken, dead_letter_id
 from django_outbox.brokers.rabbitmq.frames import parse_properties
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
@@ -23,11 +27,13 @@ from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import content
-from django_outbox.operations.dead_letters.inboxes import Inboxes
+from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
 from django_outbox.operations.dead_letters.mover import _keep
 from django_outbox.operations.dead_letters.queues import DeadLetterQueue
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.testing import Outbox
+from django_outbox.transports import wire
+from django_outbox.transports.sizes import OversizedMessage
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.receiving import QUEUE, STORING, foreign, receive
@@ -121,6 +127,113 @@ def test_without_a_keyring_a_dead_letter_with_plaintext_stays_on_the_broker(shop
         assert ["keyring" in each for each in _keep(queue, taken)] == [True, True, True, False]
     assert StoredDeadLetter.objects.count() == 1
     assert not any(_keep(queue, taken))
+
+
+LIMIT = 20_000
+ORDERED = {**ATTRIBUTES, "subject": "7", "aggregatetype": "order"}
+#: Its text has 2 MB, and its parsed form 40 MB.
+HUGE = [{}] * 500_000
+
+
+@pytest.fixture
+def small_limit(outbox_settings):
+    outbox_settings(CELERY={"APP": PATH, **STORING}, MAX_MESSAGE_BYTES=LIMIT)
+
+
+@contextmanager
+def nothing_huge_is_parsed():
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 15_000_000
+
+
+def compressed(amqp):
+    headers = {**amqp.headers, "compression": "application/x-gzip"}
+    with_header = delivery(None, headers=headers, content_type="application/json")
+    return with_header._replace(body=zlib.compress(amqp.body))
+
+
+def published_call(payload):
+    message = from_amqp(binary(None, **ORDERED).properties, json.dumps(payload).encode())
+    sent = to_celery(message, "ledger")
+    amqp = delivery(None, headers=dict(sent.headers), content_type="application/json")
+    return amqp._replace(body=sent.body.encode())
+
+
+def as_celery_receives(amqp):
+    return ReceivedCall(QUEUE, Properties(amqp.headers, "application/json", "utf-8"), amqp.body)
+
+
+FORMS = {
+    "binary": lambda data: binary(data, **ORDERED),
+    "data last": lambda data: structured(data, **ORDERED)._replace(
+        body=json.dumps({**ORDERED, "data": data}, indent=0).encode()
+    ),
+    "data first": lambda data: delivery({"data": data, **ORDERED}),
+    "data between": lambda data: structured(data, **ORDERED),
+    "UTF-16": lambda data: delivery({**WHOLE, "data": data, **ORDERED}, "utf-16"),
+    "call": published_call,
+    "compressed call": lambda data: compressed(published_call(data)),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_an_oversized_event_is_not_parsed_but_keeps_its_id_and_aggregate(small_limit, form):
+    event = arrival_of(FORMS[form](None), {}).message
+    amqp = FORMS[form]([*HUGE, {"id": "not the event's", "subject": 'nor this,"id":"1"}'}])
+    with nothing_huge_is_parsed():
+        with pytest.raises(OversizedMessage, match="MAX_MESSAGE_BYTES"):
+            arrival_of(amqp, {})
+        outline, letter = outline_of(amqp, {}).message, _letter(amqp)
+        assert "MAX_MESSAGE_BYTES" in content(letter)
+        assert (letter.id, message_in(letter).id, outline.id) == (event.id,) * 3
+    assert (letter.topic, outline.aggregate_type, outline.aggregate_id) == (TOPIC, "order", "7")
+
+
+def test_celerys_consumer_does_not_parse_an_oversized_call(shop, small_limit):
+    small, huge = (
+        as_celery_receives(call(shop, {**WHOLE, "data": data, **ORDERED})) for data in (1, HUGE)
+    )
+    with nothing_huge_is_parsed():
+        with pytest.raises(OversizedMessage):
+            huge.arrival(shop.app)
+        assert huge.outline(shop.app).message.aggregate_id == "7"
+        assert huge.letter().id == small.arrival(shop.app).message.id
+
+
+@pytest.mark.parametrize("character", ["x", "\x7f", "é", "😀"])
+def test_only_the_payload_counts_towards_the_limit_however_it_is_encoded(
+    shop, small_limit, character
+):
+    def readings(payload):
+        text = json.dumps(payload, ensure_ascii=False).encode()
+        amqp = structured(None, data_base64=base64.b64encode(text).decode())
+        headers = {"content-type": amqp.properties.content_type}
+        yield lambda: arrival_of(amqp, {}).message
+        yield lambda: wire.decode(headers, amqp.body)
+        yield lambda: arrival_of(compressed(call(shop, payload)), {}).message
+        yield lambda: as_celery_receives(call(shop, payload)).arrival(shop.app).message
+
+    largest = character * ((LIMIT - 2) // len(character.encode()))
+    assert all(read().payload == largest for read in readings(largest))
+    for read in readings(largest + character):
+        with pytest.raises(OversizedMessage):
+            read()
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_without_a_keyring_an_oversized_letter_stays_if_it_may_be_personal(small_limit, is_marked):
+    if is_marked:
+        declare_type()
+    taken = _taken(structured({"name": "Ada", "n": HUGE[:100_000]}))
+    taken = replace(taken, letter=replace(taken.letter, queue=QUEUE))
+    with override_settings(OUTBOX_ENCRYPTION={}):
+        [refusal] = _keep(DeadLetterQueue("", None, f"{QUEUE}.dead"), [taken])
+    assert ("keyring" in refusal) is is_marked
 
 
 @pytest.mark.parametrize(("topic", "memory"), [(TOPIC, "HANDLED"), ("order.paid", "UNHANDLED")])

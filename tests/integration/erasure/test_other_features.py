@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pika
 import pytest
+from django.conf import settings
 from django.utils import translation
 from django.utils.translation import trans_real
 
@@ -83,6 +84,18 @@ def test_an_event_in_a_celery_task_is_erased_inside_its_envelope(plant):
     plant.send_to_queue(call.body.encode(), properties, plant.dead_letter_queue)
     plant.wait_for_dead(1)
     move(plant)
+    assert erase(subject(ada)).erased[LETTERS] == 1
+    assert erased_in_the_table() == [True]
+
+
+def test_an_oversized_dead_letter_is_erased_too(plant, outbox_settings):
+    ada = patient()
+    call = to_celery(received(admit(ada, SHARED)), "clinic.receive")
+    properties = pika.BasicProperties(headers=call.headers, content_type="application/json")
+    plant.send_to_queue(call.body.encode() + b" " * 100_000, properties, plant.dead_letter_queue)
+    plant.wait_for_dead(1)
+    move(plant)
+    outbox_settings(**{**settings.OUTBOX, "MAX_MESSAGE_BYTES": 2000})
     assert erase(subject(ada)).erased[LETTERS] == 1
     assert erased_in_the_table() == [True]
 

@@ -1,5 +1,6 @@
 """What people see of a dead letter; the queues are in ``tests/integration/brokers``."""
 
+from functools import partial
 from uuid import uuid4
 
 import pika
@@ -24,7 +25,7 @@ def test_a_dead_letter_that_is_nested_too_deeply_to_be_masked_is_not_shown(level
     }
     properties = pika.BasicProperties(content_type="application/json", headers=headers)
     body = b"[" * levels + b'"Erika"' + b"]" * levels
-    shown = content(letter_of(headers, body, lambda: from_amqp(properties, body)))
+    shown = content(letter_of(headers, body, partial(from_amqp, properties)))
     assert "nested too deep" in shown
     assert "Erika" not in shown
 

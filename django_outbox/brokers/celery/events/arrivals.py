@@ -31,6 +31,7 @@ from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.producer.received import refuse_unstorable
 from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.transports.headers import first_routing_key
+from django_outbox.transports.sizes import abridged, refuse_oversized
 
 _NO_CONSUMER: Final = "is not a consumer task. Give it ConsumerMixin, or send it to another queue"
 
@@ -66,6 +67,7 @@ def arrival_of(received: Received, tasks: Mapping[str, Any]) -> Arrival | None:
         return None
     if received.properties.fault:
         raise MalformedMessage("message:", received.properties.fault)
+    refuse_oversized(received.headers, received.body)
     unusable: Unusable = {}
     if is_from_celery(received.headers):
         arrival = _from_celery(received, _consumer_of(received.headers["task"], tasks), unusable)
@@ -91,24 +93,23 @@ def outline_of(received: Received, tasks: Mapping[str, Any]) -> Arrival | None:
             consumer = _consumer_of(received.headers["task"], tasks)
         except MalformedMessage:
             return None
-    for read in (_read_whole, _read_headers):
+    for read in (_read_body, _read_headers):
         with suppress(Exception):  # The message must not block its queue.
             message = read(received, consumer)
             return Arrival(message, received.queue, consumer) if message.is_ordered else None
     return None
 
 
-def _read_whole(received: Received, consumer: str) -> Message:
+def _read_body(received: Received, consumer: str) -> Message:
     __traceback_hide__ = True
+    body = abridged(received.headers, received.body)
     if consumer:
-        return from_task_message(
-            received.headers, received.body, consumer, str(received.headers["id"])
-        )
+        return from_task_message(received.headers, body, consumer, str(received.headers["id"]))
     return from_amqp(
         received.properties,
-        received.body,
+        body,
         routing_key=first_routing_key(received),
-        is_structured=has_unlabelled_event(received.properties, received.body),
+        is_structured=has_unlabelled_event(received.properties, body),
         unusable={},
     )
 

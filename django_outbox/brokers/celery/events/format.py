@@ -8,12 +8,8 @@ https://docs.celeryq.dev/en/stable/internals/protocol.html
 from __future__ import annotations
 
 import base64
-import bz2
 import json
-import lzma
-import zlib
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeGuard
 
@@ -28,13 +24,13 @@ from django_outbox.messages.cloudevents import (
     split_headers,
     structured_text,
 )
+from django_outbox.transports.sizes import decompressed
 
 #: The placeholders that Celery logs, stores and displays instead of the real arguments.
 ARGS_REPR: Final = "(<CloudEvent>,)"
 KWARGS_REPR: Final = "{}"
 CONTENT_ENCODING: Final = "utf-8"
 
-_LARGEST_DECOMPRESSED: Final = 128 * 1024 * 1024
 _EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
 
 #: The headers of Celery's protocol that are the same in every message.
@@ -208,17 +204,6 @@ def call_in(headers: Mapping[str, Any], body: bytes) -> tuple[object, object, ob
     except ValueError, TypeError:
         raise MalformedMessage("task", "is not called with one argument, the event") from None
     return argument, keywords, embedded
-
-
-def decompressed(body: bytes) -> bytes:
-    """Undo Celery's ``task_compression`` with gzip, bzip2 or LZMA. Return any other body unchanged.
-
-    Events are published without compression, but that setting applies to retries and dead letters.
-    """
-    for reader in (zlib.decompressobj, bz2.BZ2Decompressor, lzma.LZMADecompressor):
-        with suppress(zlib.error, OSError, lzma.LZMAError):
-            return reader().decompress(body, _LARGEST_DECOMPRESSED) or body
-    return body
 
 
 def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:

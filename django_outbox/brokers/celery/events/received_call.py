@@ -25,6 +25,7 @@ from django_outbox.messages.cloudevents import payload_text
 from django_outbox.messages.received import NotStorableYet
 from django_outbox.transports.dead_letters import DeadLetter, RawLetter, letter_of, text_of
 from django_outbox.transports.headers import QUEUE
+from django_outbox.transports.sizes import refuse_oversized
 
 #: The AMQP properties that stand in for the missing attributes of a CloudEvent.
 _PROPERTIES: Final = ("message_id", "type", "correlation_id", "timestamp", "app_id")
@@ -127,12 +128,12 @@ class ReceivedCall:
     def _is_plain_event(self) -> bool:
         return is_plain_event(self.headers, self.properties.content_encoding)
 
-    def _decode(self) -> Message:
+    def _decode(self, body: bytes) -> Message:
         __traceback_hide__ = True
         if self._is_plain_event:
-            return from_amqp(self.properties, self.body)
+            return from_amqp(self.properties, body)
         task, task_id = (text_of(self.headers.get(name)) for name in ("task", "id"))
-        return from_task_message(self.headers, self.body, task, task_id)
+        return from_task_message(self.headers, body, task, task_id)
 
     def _as_json(self, app: Any) -> Self:
         """Return the message in Celery's protocol 2 and in JSON, whichever serializer it has."""
@@ -140,6 +141,7 @@ class ReceivedCall:
         properties = self.properties
         if not text_of(self.headers.get("id")):
             raise MalformedMessage("id", "is missing")
+        refuse_oversized(self.headers, self.body)
         accepted = serialization.prepare_accept_content(app.conf.accept_content)
         try:
             call = serialization.loads(
