@@ -6,23 +6,20 @@ no permitted payload can explain is *oversized*, and is not parsed. Any other is
 
 from __future__ import annotations
 
-import bz2
 import json
-import lzma
 import re
-import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages.compression import decompressed
 
 #: A JSON encoder may escape any character, which turns one byte into six. Base64 and UTF-16 add less.
 _GROWTH: Final = 6
 #: The room for the attributes of a CloudEvent and the options of a Celery message.
 _ENVELOPE_BYTES: Final = 64 * 1024
-_LARGEST_DECOMPRESSED: Final = 128 * 1024 * 1024
 
 #: The attributes of an oversized event are searched for in this many bytes at each end of its body.
 _END_BYTES: Final = 16 * 1024
@@ -79,15 +76,3 @@ def abridged(headers: Mapping[str, Any], body: bytes) -> bytes:
     after = end[1] if end else ""
     event = f'{{{before}"data":null{after}}}'
     return (f"[[{event}],{{}},{{}}]" if is_call else event).encode()
-
-
-def decompressed(body: bytes, most: int = _LARGEST_DECOMPRESSED) -> bytes:
-    """Undo Celery's ``task_compression`` with gzip, bzip2 or LZMA. Return any other body unchanged.
-
-    The result is cut off after ``most`` bytes. Events are published without compression, but that setting
-    applies to calls, retries and dead letters.
-    """
-    for reader in (zlib.decompressobj, bz2.BZ2Decompressor, lzma.LZMADecompressor):
-        with suppress(zlib.error, OSError, lzma.LZMAError):
-            return reader().decompress(body, most) or body
-    return body

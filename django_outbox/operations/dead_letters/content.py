@@ -11,10 +11,10 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from django_outbox.messages.compression import decompressed
 from django_outbox.models import StoredDeadLetter
 from django_outbox.models.encrypted_json import Binding, token_in
 from django_outbox.parts import has_keyring
-from django_outbox.transports.sizes import decompressed
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import RawLetter

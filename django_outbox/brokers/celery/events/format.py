@@ -24,7 +24,7 @@ from django_outbox.messages.cloudevents import (
     split_headers,
     structured_text,
 )
-from django_outbox.transports.sizes import decompressed
+from django_outbox.messages.compression import decompressed
 
 #: The placeholders that Celery logs, stores and displays instead of the real arguments.
 ARGS_REPR: Final = "(<CloudEvent>,)"
