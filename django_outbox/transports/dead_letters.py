@@ -58,6 +58,8 @@ class DeadLetter:
     """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
     row_id: int = 0
     """The id of its row in the table of dead letters, or 0."""
+    is_delivery: bool = False
+    """Whether it is a dead delivery, whose message the outbox has accepted."""
 
     @property
     def task(self) -> str:

@@ -415,7 +415,8 @@ def read(letter: DeadLetter) -> Message:
 
     :raises MalformedMessage: If the dead letter does not contain a valid event, or is too large to be parsed.
     """
-    refuse_oversized(letter.headers, letter.body)
+    if not letter.is_delivery:  # A webhook or a durable call has a size limit of its own.
+        refuse_oversized(letter.headers, letter.body)
     return event_in(letter, letter.body)
 
 

@@ -167,10 +167,11 @@ def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:
         headers={},
         body=b"" if message is None else message.body.encode(),
         decode=partial(_existing, message),
+        is_delivery=True,
     )
 
 
-def _existing(message: Message | None) -> Message:
+def _existing(message: Message | None, _body: bytes) -> Message:
     if message is None:
         raise MalformedMessage("message", "is no longer in the outbox")
     return message

@@ -518,5 +518,5 @@ def _letter(row: StoredDeadLetter) -> DeadLetter:
     )
 
 
-def _unreadable(why: str) -> NoReturn:
+def _unreadable(why: str, _body: bytes) -> NoReturn:
     raise MalformedMessage("the stored content", why)

@@ -26,6 +26,7 @@ from django_outbox.event_types import event_type, upcasts
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
+from django_outbox.operations.dead_letters import deliveries as dead_deliveries
 from django_outbox.operations.dead_letters.actions import content
 from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
 from django_outbox.operations.dead_letters.mover import _keep
@@ -223,6 +224,12 @@ def test_only_the_payload_counts_towards_the_limit_however_it_is_encoded(
     for read in readings(largest + character):
         with pytest.raises(OversizedMessage):
             read()
+
+
+def test_a_dead_delivery_is_shown_whatever_its_size(small_limit):
+    message = foreign({"note": "x" * 200_000})
+    letter = dead_deliveries._letter(Delivery(message_id=message.id, topic=TOPIC), message)
+    assert json.loads(content(letter)) == message.payload
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
