@@ -30,6 +30,8 @@ from django_outbox.conf import (
     task_backends,
 )
 from django_outbox.consumers.hooks import hooks as consumer_hooks
+from django_outbox.databases.compat import watch_errors
+from django_outbox.databases.errors import note_connection_state
 from django_outbox.databases.opened import note_connection
 from django_outbox.databases.shared_locks import watch_writes
 from django_outbox.encryption.query_caches import exclude_from_query_caches
@@ -86,6 +88,7 @@ class OutboxConfig(AppConfig):
         _register_debezium()
         register_checks()
         install_migration_rules()
+        watch_errors(note_connection_state)
         connection_created.connect(note_connection)
         connection_created.connect(watch_writes)
         pre_migrate.connect(on_use("operations.upgrading.refuse_earlier_processes"), sender=self)

@@ -23,11 +23,10 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.databases.connection_cache import in_background, shared_connection
-from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.errors import describe_error, is_transient, is_unmigrated
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.leases import Leases
 from django_outbox.foundation.background.agenda import AgendaJob, Track, agenda
-from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.observers import untraced
 from django_outbox.runtime.ticker import log_failed_job
@@ -182,7 +181,7 @@ def log_unavailable(alias: str, error: Exception) -> None:
     logger.warning(
         "The outbox in the database %r is unavailable (%s). %s",
         alias,
-        class_name(error.__cause__ or error),
+        describe_error(error),
         "Run migrate." if is_unmigrated(error) else "Work continues when it is back or unlocked.",
         extra={"event": "database_away", "database": alias},
     )

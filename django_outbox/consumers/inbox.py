@@ -27,6 +27,8 @@ from django_outbox.consumers.registry import MAX_NAME, Consumer, Mode
 from django_outbox.context import fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import (
+    describe_error,
+    failure_to_connect,
     idled_out,
     is_disk_full,
     is_locked_file,
@@ -495,7 +497,10 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.UNAVAILABLE, str(error), specific_cause=Cause.KEYS_UNREACHABLE)
         case _ if lost_connection(error):
             _close_broken()
-            return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
+            reason = "the connection to a database was lost"
+            if failure_to_connect(error):
+                reason = f"the connection to a database failed ({describe_error(error)})"
+            return Failed(Failure.UNAVAILABLE, reason)
         case _ if is_disk_full(error):
             return Failed(Failure.UNAVAILABLE, "the disk of a database is full")
         case _ if is_write_conflict(error):
@@ -539,16 +544,21 @@ def _close_broken() -> None:
 
 
 def database_answers(alias: str) -> bool:
-    """Reconnect to the database, and return whether that succeeded.
+    """Reconnect to the database, and return whether that succeeded."""
+    return not reconnect(alias)
 
-    Inside a transaction, return True without trying, because reconnecting would abort it.
+
+def reconnect(alias: str) -> str:
+    """Reconnect to the database, and return why that has failed, or an empty string.
+
+    Inside a transaction, nothing is tried, because reconnecting would abort it.
     """
     connection = connections[alias]
     if compat.in_atomic_block(connection):
-        return True
+        return ""
     try:
         connection.close()
         connection.ensure_connection()
-    except DatabaseError:
-        return False
-    return True
+    except DatabaseError as error:
+        return describe_error(error)
+    return ""

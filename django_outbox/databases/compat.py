@@ -32,6 +32,7 @@ from django_outbox.foundation.libraries.guards import needs, skip
 from django_outbox.foundation.libraries.names import (
     KEPT_CONNECTIONS,
     WATCHED_CONNECTIONS,
+    WATCHED_ERRORS,
     WATCHED_STATEMENTS,
 )
 
@@ -236,7 +237,46 @@ def close_if_unusable(connection: BaseDatabaseWrapper) -> None:
         connection.close_at = close_at  # Celery 5.5 needs it to close the connection after a task.
 
 
+def is_dead(connection: BaseDatabaseWrapper, error: BaseException) -> bool:
+    """Return whether the open connection has ended with this error of its driver.
+
+    Django's ``is_usable()`` would fail in a broken transaction of PostgreSQL, and would make
+    PyMySQL 1.1 reconnect in the middle of a transaction.
+    """
+    driver = connection.connection
+    if connection.vendor == "postgresql":
+        # FATAL announces the end of the session. A pooler may close the socket only later.
+        severity = getattr(getattr(error, "diag", None), "severity", None)
+        return bool(driver.closed) or severity in ("FATAL", "PANIC")
+    if connection.vendor == "mysql":
+        try:
+            driver.ping(False)
+        except connection.Database.Error:  # type: ignore[attr-defined]
+            return True
+    return False
+
+
 # Watching a connection.
+
+
+@cache
+@needs(WATCHED_ERRORS, otherwise=skip)
+def watch_errors(note: Callable[[BaseDatabaseWrapper, BaseException], None]) -> None:
+    """Call ``note(connection, error)`` for every error, before Django converts it to one of its own.
+
+    The class is patched because Django has no hook for a connection that has never been open.
+    """
+    from django.db.utils import DatabaseErrorWrapper
+
+    convert = DatabaseErrorWrapper.__exit__
+
+    def note_and_convert(self: Any, kind: Any, error: Any, traceback: Any) -> None:
+        __traceback_hide__ = True
+        if error is not None:
+            note(self.wrapper, error)
+            convert(self, kind, error, traceback)
+
+    DatabaseErrorWrapper.__exit__ = note_and_convert  # type: ignore[method-assign,assignment]
 
 
 @needs(WATCHED_CONNECTIONS, otherwise=skip)
@@ -278,6 +318,7 @@ _MYSQL_IO = {
     "MySQLdb.cursors": {"_get_result", "_discard", "_execute_multi_statement_batch"},
     "django.db.backends.base.base": {"_commit", "_rollback"},
     "django.db.backends.mysql.base": {"is_usable"},
+    __name__: {"is_dead"},
 }
 
 

@@ -3,6 +3,9 @@
 Django wraps the driver's error and keeps it as ``__cause__``. PostgreSQL's drivers identify an
 error by its SQLSTATE (see the appendix "PostgreSQL Error Codes"), MySQL's by a number in the first
 argument, SQLite's by its text, and MongoDB's by codes and labels.
+
+No list of codes says whether a connection is gone, because every driver, proxy and pooler has its own.
+``note_connection_state()`` asks the connection instead, at the moment when the error is raised.
 """
 
 from __future__ import annotations
@@ -13,6 +16,9 @@ from typing import Any
 from django.db import DataError, InterfaceError, OperationalError
 from django.db import Error as DatabaseError
 
+from django_outbox.databases import compat
+from django_outbox.foundation.logs import class_name
+
 #: PostgreSQL's SQLSTATEs after which a transaction can be retried: serialization failure, deadlock
 #: and lock timeout.
 _RETRYABLE_STATES = frozenset({"40001", "40P01", "55P03"})
@@ -20,22 +26,20 @@ _RETRYABLE_STATES = frozenset({"40001", "40P01", "55P03"})
 #: "record has changed since last read" (MariaDB with innodb_snapshot_isolation).
 _RETRYABLE_NUMBERS = frozenset({1213, 1205, 1020})
 
-#: PostgreSQL's SQLSTATEs that count as a lost connection: the server has shut down, crashed, not
-#: yet started or become a standby, the session timed out, or there are too many connections.
-#: ``is_disconnect`` adds class 08 (connection exceptions).
-_GONE_STATES = frozenset({"57P01", "57P02", "57P03", "57P05", "25P03", "25P04", "53300", "25006"})
-#: MySQL's error numbers that count as a lost connection: the server has too many connections, is
-#: shutting down, is unreachable or is read-only, or the session was lost, killed or idle for too
-#: long.
-_GONE_NUMBERS = frozenset(
-    {0, 1040, 1053, 1129, 1203, 1290, 1792, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031}
-)
+#: How PostgreSQL and MySQL report that the server is read-only, as it is after a failover.
+_READ_ONLY_STATE = "25006"
+_READ_ONLY_NUMBERS = frozenset({1290, 1792, 1836})
+#: MySQL's errors for a server that is shutting down, and those of a proxy's own connection to its
+#: server. The client's connection may outlive them. PostgreSQL has the class 08 for that.
+_SERVER_GONE_NUMBERS = frozenset({1053, 2002, 2003, 2006, 2013})
+#: MySQL closes the connection after a statement that is too large, and would do so again.
+_TOO_LARGE_NUMBER = 1153
 #: PostgreSQL's SQLSTATEs that mean overload: the statement timed out or was cancelled.
 #: ``_is_overload`` adds class 53 (the server has run out of disk space, memory or connections).
 _OVERLOADED_STATES = frozenset({"57014"})
 #: MySQL's error numbers that mean overload: the server is out of disk space, memory or temporary
-#: space, or a statement timed out or was cancelled.
-_OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
+#: space, the user's quota is used up, or a statement timed out or was cancelled.
+_OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 1226, 3024, 1969, 1317})
 
 #: How PostgreSQL, MySQL and MongoDB report a full disk.
 _FULL_STATE = "53100"
@@ -47,9 +51,10 @@ _FILE_NUMBERS = frozenset({3, 1026, 1030, 1180})
 _TEMPORARY = ("pgsql_tmp", "temporary file", "shared memory", "#sql", "(temporary)")
 
 #: MongoDB's error codes that count as a lost connection: a server of the replica set is
-#: unreachable, shutting down or no longer the primary, or too few servers confirmed a write.
+#: unreachable, refuses the login, is shutting down or is no longer the primary, or too few servers
+#: confirmed a write. There is no connection to ask, because pymongo hides its own in a pool.
 _MONGODB_GONE_CODES = frozenset(
-    {6, 7, 64, 89, 91, 133, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436}
+    {6, 7, 18, 64, 89, 91, 133, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436}
 )
 #: MongoDB's error codes for a conflict: another transaction has written the document
 #: (WriteConflict), or holds a lock (LockTimeout).
@@ -60,11 +65,45 @@ _UNKNOWN_STATES = frozenset({"42P01", "42703"})
 _UNKNOWN_NUMBERS = frozenset({1146, 1054, 1176})
 _UNKNOWN_TEXTS = ("no such table", "no such column", "no such index", "has no column named")
 #: MySQL's errors for a statement that is too large, a character that the column lacks, and invalid JSON.
-_UNFIT_NUMBERS = frozenset({1153, 1267, 1366, 3140, 3157, 3988, 4025})
+_UNFIT_NUMBERS = frozenset({_TOO_LARGE_NUMBER, 1267, 1366, 3140, 3157, 3988, 4025})
 
 
 class ReadOnlyServer(OperationalError):
     """Raised if a connection that needs the primary leads to a server that refuses writes."""
+
+
+def note_connection_state(connection: Any, error: BaseException) -> None:
+    """Note on a driver's error if connecting has failed, or if the connection is dead now.
+
+    This cannot wait until somebody classifies the error, because ``atomic()`` and others close
+    or replace the connection on the way there.
+    """
+    errors = connection.Database
+    if not isinstance(error, errors.Error) or isinstance(error, errors.IntegrityError):
+        return
+    if connection.connection is None:
+        # A ProgrammingError means an invalid option, or the use of a cursor after close().
+        vars(error)["outbox_not_connected"] = not isinstance(error, errors.ProgrammingError)
+    else:
+        vars(error)["outbox_disconnected"] = compat.is_dead(connection, error)
+
+
+def failure_to_connect(error: BaseException) -> BaseException | None:
+    """Return the driver's error if this one, or one of its causes, is a failure to connect."""
+    failures = (each for each in _chain(error) if getattr(each, "outbox_not_connected", False))
+    return next(failures, None)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the class of the driver's error for the log, and its text if connecting has failed.
+
+    Only that text tells a refused login from a server that is down. Other texts may quote a row.
+    """
+    failure = failure_to_connect(error)
+    if failure is None:
+        return class_name(error.__cause__ or error)
+    first_line = str(failure).partition("\n")[0]
+    return f"{class_name(failure)}: {first_line}"
 
 
 def is_retryable(error: BaseException) -> bool:
@@ -86,23 +125,27 @@ def is_retryable(error: BaseException) -> bool:
 def is_disconnect(error: BaseException) -> bool:
     """Return whether the error means that the caller should wait and reconnect to the database.
 
-    This covers a lost or refused connection, and a server that has become read-only.
+    This covers every failure to connect, every error after which the connection is dead, and a
+    server that has become read-only.
     """
     if isinstance(error, InterfaceError | ReadOnlyServer):
         return True
     if not isinstance(error, DatabaseError):
         return False
     state, number, _text = _identity(error)
+    if getattr(error.__cause__, "outbox_not_connected", False):
+        return True
+    if getattr(error.__cause__, "outbox_disconnected", False):
+        return number != _TOO_LARGE_NUMBER
     if state:
-        return state in _GONE_STATES or state.startswith("08")
+        return state == _READ_ONLY_STATE or state.startswith("08")
     if number is not None:
-        return number in _GONE_NUMBERS
+        return number in _READ_ONLY_NUMBERS or number in _SERVER_GONE_NUMBERS
     if any(each.__name__ == "ConnectionFailure" for each in type(error.__cause__).__mro__):
         return True  # pymongo could not reach a server that accepts writes.
     if is_unknown_commit(error) or _mongodb_code(error.__cause__) in _MONGODB_GONE_CODES:
         return True
-    # There is no SQLSTATE if libpq loses a connection or cannot connect, or if a pool has no free
-    # connection.
+    # Without an SQLSTATE, libpq itself cannot go on, for example after an interrupted statement.
     return isinstance(error, OperationalError) and _is_of_postgresql(error)
 
 
@@ -159,7 +202,7 @@ def refuses_writes(error: DatabaseError) -> bool:
     """
     state, number, text = _identity(error)
     is_of_sqlite = text == "attempt to write a readonly database"
-    return state == "25001" or number in {1290, 1792, 1836} or is_of_sqlite
+    return state == "25001" or number in _READ_ONLY_NUMBERS or is_of_sqlite
 
 
 def is_locked_file(error: BaseException) -> bool:

@@ -52,7 +52,7 @@ class Sessions(Protocol):
         A statement that began after the monotonic time ``before`` is left alone.
         """
 
-    def is_refusal(self, error: Exception) -> bool:
+    def is_refusal(self, error: BaseException) -> bool:
         """Return whether a failure to connect is the server's answer, such as "too many clients"."""
 
 
@@ -141,7 +141,7 @@ class _PostgreSQL:
             [*(session or [label]), monotonic() - before],
         )
 
-    def is_refusal(self, error: Exception) -> bool:
+    def is_refusal(self, error: BaseException) -> bool:
         # libpq gives no SQLSTATE for a failure to connect.
         return "FATAL" in str(error)
 
@@ -187,7 +187,7 @@ class _MySQL:
         for (number,) in _rows(driver, sql, [*(session or [label]), int(monotonic() - before)]):
             _rows(driver, f"KILL QUERY {number:d}")
 
-    def is_refusal(self, error: Exception) -> bool:
+    def is_refusal(self, error: BaseException) -> bool:
         number = error.args[0] if error.args else None
         return isinstance(number, int) and number not in self._CLIENT_ERRORS
 

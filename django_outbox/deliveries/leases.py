@@ -20,12 +20,12 @@ from django.db.models import Q
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import in_background, shared_connection
+from django_outbox.databases.errors import describe_error
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.background import register_at_fork
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.models import Delivery
@@ -145,7 +145,7 @@ def _logging_errors(renewed: Sequence[KeptLease] = ()) -> Iterator[None]:
         with untraced(), suppress(UnknownTenant):
             yield
     except DatabaseError as error:
-        _warn_if_late(renewed, class_name(error.__cause__ or error))
+        _warn_if_late(renewed, describe_error(error))
     except Exception as error:
         log_failed_job("outbox leases", error)
 

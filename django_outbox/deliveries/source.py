@@ -24,7 +24,7 @@ from django_outbox.consumers.outages import SHORTEST_PAUSE, Requests
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import compat
-from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
+from django_outbox.databases.errors import describe_error, is_transient, is_unmigrated, is_void_plan
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
@@ -35,7 +35,6 @@ from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
-from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus, DestinationKind
@@ -713,7 +712,7 @@ class DatabaseSource(Source):
             # Not is_in_transaction, which can also be true for a connection that is merely broken.
             if not compat.in_atomic_block(self._database.connection):
                 self._database.connection.close()
-            cause = class_name(error.__cause__ or error)
+            cause = describe_error(error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
 
 

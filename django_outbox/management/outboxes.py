@@ -15,10 +15,9 @@ from django.db.models import Model
 
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias, serving
-from django_outbox.databases.errors import is_transient
+from django_outbox.databases.errors import describe_error, is_transient
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.runners import Runner
-from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.management.output import lines
 from django_outbox.runtime.stop import StopFlag
@@ -117,7 +116,7 @@ class Outboxes:
         failures = {**self.failures, **(more or {})}
         _raise_all(
             {
-                alias: CommandError(text.format(class_name(error.__cause__ or error)))
+                alias: CommandError(text.format(describe_error(error)))
                 for alias, error in failures.items()
             }
         )

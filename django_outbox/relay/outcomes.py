@@ -16,7 +16,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox import signals
 from django_outbox.databases import Database
-from django_outbox.databases.errors import is_transient
+from django_outbox.databases.errors import describe_error, is_transient
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.batches import (
     Batch,
@@ -120,7 +120,7 @@ def write_through_outage(
             if not is_transient(error):
                 raise
             database.connection.close()
-            reason = type(error.__cause__ or error).__name__
+            reason = describe_error(error)
         attempt += 1
         if attempt == 1:
             logger.warning(

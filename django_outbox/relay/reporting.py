@@ -8,6 +8,7 @@ from time import monotonic
 from django.db import Error as DatabaseError
 
 from django_outbox.databases.connecting import describe_database
+from django_outbox.databases.errors import describe_error
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.health import Condition, Heartbeat, Watcher
@@ -80,7 +81,7 @@ class RelayReporter:
         logger.warning(
             "The %s is unavailable (%s). The relay will continue when it is back.",
             describe_database(alias),
-            type(error.__cause__ or error).__name__,
+            describe_error(error),
             extra={"event": "database_away", "database": alias},
         )
 

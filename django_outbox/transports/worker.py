@@ -16,7 +16,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.history.recorder import recording
-from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.inbox import inbox_alias, reconnect
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
@@ -568,18 +568,21 @@ class Worker:
         if self._until_empty:
             raise SourceUnavailable(f"The database {alias!r} is unreachable.")
         failures = 0
+        problem = ""
         while True:
             failures += 1
             delay = retry_delay(failures, outbox_settings().outage).total_seconds()
             logger.warning(
-                "The database %r is unreachable. Trying again in %.1f s.",
+                "The database %r is unreachable%s. Trying again in %.1f s.",
                 alias,
+                f" ({problem})" if problem else "",
                 delay,
                 extra={"event": "database_away", "database": alias},
             )
             if self._sleep(delay):
                 return False
-            if database_answers(alias):
+            problem = reconnect(alias)
+            if not problem:
                 logger.warning(
                     "The database %r is reachable again.",
                     alias,

@@ -17,8 +17,8 @@ from django_outbox.relay.outcomes import Totals
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up
-from tests.support.databases import on_postgresql, on_postgresql_and_mysql, on_sqlite
-from tests.support.outages import database_away
+from tests.support.databases import on_mysql, on_postgresql, on_postgresql_and_mysql, on_sqlite
+from tests.support.outages import UNKNOWN_USER, WRONG_PASSWORD, database_away, login_refused
 from tests.support.rabbitmq import impatient
 from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import Worker, wait_until
@@ -240,6 +240,17 @@ def test_a_stop_does_not_wait_for_a_database_longer_than_it_may(database, outbox
     finally:
         away.__exit__(None, None, None)
     assert OutboxMessage.objects.in_flight().count() == 3
+
+
+@on_mysql
+def test_a_relay_whose_login_is_refused_says_so_and_waits(database, running, caplog):
+    enqueued(1)
+    publisher = ScriptedPublisher()
+    with login_refused():
+        running(Relay(publisher_for=lambda alias: publisher))
+        wait_until(lambda: UNKNOWN_USER in caplog.text, "the log has the server's reason")
+    wait_until(lambda: publisher.received, "the relay goes on")
+    assert WRONG_PASSWORD not in caplog.text
 
 
 @on_sqlite

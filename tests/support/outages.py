@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
 
 from django.db import connections
+
+UNKNOWN_USER = "nobody_here"
+WRONG_PASSWORD = "tell-nobody"
 
 
 @contextmanager
@@ -20,6 +24,18 @@ def database_away(alias: str = "default") -> Iterator[None]:
     finally:
         connection.close()
         connection.settings_dict["PORT"] = address
+
+
+@contextmanager
+def login_refused() -> Iterator[None]:
+    """This thread's connection is closed, and new ones log in as a user that the server does not know."""
+    connection = connections["default"]
+    connection.close()
+    with patch.dict(connection.settings_dict, USER=UNKNOWN_USER, PASSWORD=WRONG_PASSWORD):
+        try:
+            yield
+        finally:
+            connection.close()
 
 
 @contextmanager

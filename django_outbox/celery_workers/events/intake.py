@@ -28,6 +28,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.databases.connection_cache import shared_connection, tenants_connection
 from django_outbox.databases.errors import (
+    describe_error,
     is_lock_timeout,
     is_transient,
     is_unfit_value,
@@ -230,7 +231,7 @@ class Intake[M: Unacknowledged](ABC):
         except (DatabaseError, InvalidPayload) as error:
             if isinstance(error, DatabaseError) and not is_unfit_value(error):
                 raise
-            raise Unstorable(f"the database cannot store it ({_cause_of(error)})") from None
+            raise Unstorable(f"the database cannot store it ({describe_error(error)})") from None
 
     def _batch_of(self, tenant: str | None) -> list[_Unstored]:
         if self._suspects:
@@ -314,11 +315,6 @@ class Intake[M: Unacknowledged](ABC):
         """Do what else must precede the acknowledgement of these messages."""
 
 
-def _cause_of(error: Exception) -> str:
-    """Return the class of the driver's error behind this one, or of this one."""
-    return class_name(error.__cause__ or error)
-
-
 def describe(error: Exception, outbox: OutboxTable | None) -> str:
     """Say what has failed. The text of an error from a database or a library could quote a payload."""
     database = "the database"
@@ -329,8 +325,8 @@ def describe(error: Exception, outbox: OutboxTable | None) -> str:
     if is_lock_timeout(error):
         return f"a table or a row in {database} is locked"
     if isinstance(error, DatabaseError) and is_transient(error):
-        return f"{database} is unavailable ({_cause_of(error)})"
+        return f"{database} is unavailable ({describe_error(error)})"
     if isinstance(error, OutboxError):
         return str(error).rstrip(".")
     raiser = database if isinstance(error, DatabaseError) else "it"
-    return f"{raiser} raised {_cause_of(error)} at {raised_at(error)}"
+    return f"{raiser} raised {describe_error(error)} at {raised_at(error)}"

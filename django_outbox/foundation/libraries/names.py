@@ -233,8 +233,13 @@ WATCHED_STATEMENTS: Final = Feature(
     "a query that hangs, or a handler's write to another database, may go unnoticed",
     {_CONNECTION: "execute_wrappers"},
 )
+WATCHED_ERRORS: Final = Feature(
+    "an outage of the database may stop a relay or count as an attempt",
+    {"django.db.utils:DatabaseErrorWrapper": "__exit__ wrapper"},
+)
 DJANGO: Final = (
     WATCHED_CONNECTIONS,
+    WATCHED_ERRORS,
     WATCHED_STATEMENTS,
     KEPT_CONNECTIONS,
     Feature(

@@ -7,6 +7,8 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.errors import describe_error, failure_to_connect
+from django_outbox.databases.sessions import SESSIONS
 from django_outbox.encryption.scanning.locations import is_replica
 from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
 from django_outbox.foundation.orm.tenancy import configured
@@ -19,8 +21,15 @@ from django_outbox.tenants import current_tenant
 def unreadable(alias: str, error: Exception) -> Diagnosis:
     """Return the problem that reading the outbox in this database has raised this error."""
     text = _("The outbox in the database %(alias)r cannot be read (%(error)s).")
-    values = {"alias": alias, "error": type(error.__cause__ or error).__name__}
-    return Diagnosis("database", Level.ERROR, alias, text % values)
+    reason = type(error.__cause__ or error).__name__
+    details = ""
+    if failure := failure_to_connect(error):
+        details = describe_error(error)  # It names the host and the user, so it is not public.
+        sessions = SESSIONS.get(connections[alias].vendor)
+        if sessions and sessions.is_refusal(failure):
+            reason = _("the server has refused the login")
+    summary = text % {"alias": alias, "error": reason}
+    return Diagnosis("database", Level.ERROR, alias, summary, details=details)
 
 
 def left_out() -> list[str]:

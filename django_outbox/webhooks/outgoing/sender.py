@@ -25,7 +25,7 @@ from django_outbox.consumers.history.recorder import count_attempts
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.connecting import describe_database
-from django_outbox.databases.errors import is_transient
+from django_outbox.databases.errors import describe_error, is_transient
 from django_outbox.databases.listening import WorkListener
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.gate import DeliveryGate
@@ -182,7 +182,7 @@ class Sender:
                 logger.warning(
                     "The webhook sender waits for the %s (%s).",
                     describe_database(self._database.alias),
-                    class_name(error.__cause__ or error),
+                    describe_error(error),
                     extra={"event": "webhook_database_down"},
                 )
             self._outages += 1

@@ -19,7 +19,7 @@ from django_outbox.models import ProcessedMessage
 from django_outbox.signals import consumer_failed
 from tests.support.databases import needs_postgresql, on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
-from tests.support.outages import database_away
+from tests.support.outages import UNKNOWN_USER, database_away, login_refused
 from tests.testapp.models import Balance, LedgerEntry
 
 SECRET = "jane@example.org"
@@ -173,6 +173,15 @@ def test_a_database_outage_postpones_messages_without_counting_an_attempt(databa
         assert isinstance(disposition, Postpone)
         assert "connection" in disposition.reason
     assert deliver(consumer, message) == Ack(Processed.HANDLED)
+
+
+@on_postgresql_and_mysql
+def test_a_refused_login_postpones_a_message_with_the_servers_reason(database):
+    message = received(attempt=1000)
+    with login_refused():
+        disposition = deliver(Consumer(name="ledger", handler=book), message)
+    assert isinstance(disposition, Postpone)
+    assert UNKNOWN_USER in disposition.reason
 
 
 def cut(alias: str = "default") -> None:

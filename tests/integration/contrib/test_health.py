@@ -20,9 +20,9 @@ from django_outbox.contrib.health.checks import Outbox
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.operations.pauses import pause
-from tests.support.databases import on_every_database, on_postgresql
+from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
 from tests.support.journeys import produce
-from tests.support.outages import database_away
+from tests.support.outages import UNKNOWN_USER, database_away, login_refused
 from tests.support.status import ago, deliver, process
 from tests.support.threads import elsewhere
 
@@ -150,6 +150,15 @@ def test_a_database_that_is_away_is_an_answer(database):
         assert (status, codes(answer)) == (503, ["database"])
         assert answer["stats"] is None
         assert "cannot be read (OperationalError)" in check(whole_flow=True)
+
+
+@on_postgresql_and_mysql
+def test_a_refused_login_is_named_without_its_user(database):
+    with login_refused():
+        status, answer = view(whole_flow=True)
+    assert (status, codes(answer)) == (503, ["database"])
+    assert "refused the login" in answer["troubles"][0]["text"]
+    assert UNKNOWN_USER not in json.dumps(answer)
 
 
 def test_no_database_s_transaction_is_opened_for_the_view(database, monkeypatch):

@@ -64,6 +64,13 @@ def connect(database):
 
 
 @on_sqlite
+def test_an_error_of_the_driver_is_seen_before_django_converts_it(database):
+    with pytest.raises(DatabaseError) as raised:
+        fetch("SELECT no_such_column")
+    assert raised.value.__cause__.outbox_disconnected is False, changed("DatabaseErrorWrapper")
+
+
+@on_sqlite
 def test_a_connection_knows_its_atomic_blocks(database):
     def state():
         checks = compat.in_atomic_block, compat.in_nested_block, compat.will_roll_back

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from django.db import Error, IntegrityError, ProgrammingError, connection, connections, transaction
 
 from django_outbox.databases import Database
-from django_outbox.databases.errors import is_disconnect, is_retryable, is_transient, is_unmigrated
+from django_outbox.databases.errors import (
+    describe_error,
+    is_disconnect,
+    is_retryable,
+    is_transient,
+    is_unmigrated,
+)
 from django_outbox.models import OutboxMessage
+from tests.support.aliases import set_up
 from tests.support.databases import (
     on_every_database,
+    on_mysql,
     on_postgresql,
     on_postgresql_and_mysql,
     on_sqlite,
@@ -186,6 +198,103 @@ def test_a_server_that_does_not_answer_is_gone(database: Database) -> None:
     finally:
         del connections["default"]
         connections.settings["default"] = answering
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("setting", ["USER", "NAME"])
+def test_a_server_that_refuses_the_login_is_gone_and_says_why(
+    database: Database, setting: str
+) -> None:
+    with set_up(**{setting: "not_there"}):
+        error = error_of(lambda: run("SELECT 1"))
+    assert kind(error) == "gone"
+    assert "not_there" in describe_error(error)
+
+
+@on_mysql
+def test_an_unknown_host_is_gone(database: Database) -> None:
+    if connection.Database.__name__ != "MySQLdb":
+        pytest.skip("Only mysqlclient has an error of its own for an unknown host")
+    with set_up(HOST="db..invalid"):  # It is refused without a DNS query.
+        assert kind(error_of(lambda: run("SELECT 1"))) == "gone"
+
+
+@on_sqlite
+def test_a_file_that_cannot_be_opened_is_gone(database: Database, tmp_path: Path) -> None:
+    with set_up(NAME=tmp_path / "not mounted" / "db"):
+        assert kind(error_of(lambda: run("SELECT 1"))) == "gone"
+
+
+@on_postgresql
+def test_an_invalid_option_is_a_mistake(database: Database) -> None:
+    with set_up(OPTIONS={"no_such_option": 1}):
+        assert kind(error_of(lambda: run("SELECT 1"))) == "neither"
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+def test_any_error_after_which_the_connection_is_dead_is_gone(
+    database: Database, block: Callable[[], AbstractContextManager[object]]
+) -> None:
+    def end_session() -> None:
+        with block():
+            if database.vendor == "postgresql":
+                run("SET exit_on_error = on")
+                run("SELECT 'personal'::int")
+            else:
+                run("KILL connection_id()")
+
+    error = error_of(end_session)
+    connection.close()
+    run("SELECT 1")
+    assert kind(error) == "gone"
+    assert "personal" not in describe_error(error)
+
+
+@on_postgresql
+def test_a_fatal_error_of_a_pooler_is_gone_before_its_socket_is_closed(database: Database) -> None:
+    def packet(tag: bytes, body: bytes) -> bytes:
+        return tag + (len(body) + 4).to_bytes(4) + body
+
+    def serve() -> None:
+        with listener.accept()[0] as client:
+            fatal = packet(b"E", b"SFATAL\0CXX000\0Mno connection in the pool\0\0")
+            for answer in (packet(b"R", bytes(4)), fatal):
+                client.recv(65536)
+                client.sendall(answer + packet(b"Z", b"I"))
+            client.recv(65536)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        pooler = elsewhere(serve)
+        port = listener.getsockname()[1]
+        with set_up(HOST="127.0.0.1", PORT=port, OPTIONS={"sslmode": "disable"}):
+            connection.connection = connection.get_new_connection(
+                connection.get_connection_params()
+            )
+            connection.connection.autocommit = True
+            assert kind(error_of(lambda: run("SELECT 1"))) == "gone"
+        pooler.result(LONG)
+
+
+@on_mysql
+def test_asking_the_connection_leaves_its_transaction_alone(database: Database) -> None:
+    with transaction.atomic():
+        write(database, new_message())
+        assert kind(error_of(lambda: run("SELECT no_such_column"))) == "neither"
+    assert OutboxMessage.objects.count() == 1
+
+
+@on_mysql
+def test_a_quota_that_is_used_up_may_pass(database: Database) -> None:
+    user = f"quota_{uuid4().hex[:12]}"
+    run(f"CREATE USER {user} IDENTIFIED BY '{user}' WITH MAX_QUERIES_PER_HOUR 10")
+    try:
+        with set_up(USER=user, PASSWORD=user, NAME="information_schema"):
+            error = error_of(lambda: [run("SELECT 1") for _ in range(11)])
+    finally:
+        run(f"DROP USER {user}")
+    assert error.args[0] == 1226
+    assert is_transient(error)
 
 
 @on_postgresql_and_mysql
