@@ -69,16 +69,17 @@ class Keeper:
 
         :param after: The seconds to wait first.
         :param key: Of the outbox's waiting jobs with the same key, only the earliest runs.
-        :param on_failure: Is called in the main loop if the job raises anything but an outage.
+        :param on_failure: Is called in the keeper's thread if the job is dropped, because of any error
+            but an outage. The job may not have begun, so end here what must not outlive it, such as a lease.
         :param is_urgent: Pass True for a quick job that must be punctual. It runs beside the others.
         """
 
         def work() -> float | None:
             try:
                 return self._serve(outbox, job, is_urgent=is_urgent)
-            except Exception as error:
+            except BaseException as error:
                 if on_failure and not is_outage(error):
-                    self.in_main_loop(on_failure)
+                    on_failure()
                 raise
 
         if key is not None:
@@ -171,7 +172,7 @@ class Keeper:
                 end.close()
 
 
-def is_outage(error: Exception) -> bool:
+def is_outage(error: BaseException) -> bool:
     """Return whether a job that has raised this error will succeed once its database is back."""
     return isinstance(error, DatabaseError) and (is_transient(error) or is_unmigrated(error))
 

@@ -203,9 +203,8 @@ class HeldCall:
             self._on_error(report if isinstance(report, ExceptionInfo) else None)
         elif report.unsettled:
             self._keeper.unsettled.add(self.offer.token)
-            self._keeper.run_in_outbox(
-                self.offer.outbox, partial(self._store_for_pool, *report.unsettled)
-            )
+            store = partial(self._store_for_pool, *report.unsettled)
+            self._keeper.run_in_outbox(self.offer.outbox, store, on_failure=self.drop_lease)
             self._report(self.request, report)
         elif report.is_lost:
             self._on_error(None)
@@ -214,7 +213,7 @@ class HeldCall:
         elif report.refusal:
             answer(report.refusal, self)
         else:
-            self._keeper.leases.drop(self.offer.token)
+            self.drop_lease()
             if self._is_terminated and report.outcome not in (None, RunOutcome.SUCCEEDED):
                 self._do(self._discard_revoked)
             self._report(self.request, report)
@@ -264,7 +263,7 @@ class HeldCall:
 
     def drop(self) -> None:
         """Forget the envelope. If the call is still waiting, a keeper offers it when it may start."""
-        self._keeper.leases.drop(self.offer.token)
+        self.drop_lease()
         self._report(self.request, PoolReport())
 
     def keep_place(self) -> None:
@@ -277,7 +276,7 @@ class HeldCall:
     def give_back(self) -> None:
         """Undo a claim that may have committed, and let a keeper offer the call again."""
         self._end(self.request)
-        self._do(self._give_back)
+        self._keeper.run_in_outbox(self.offer.outbox, self._give_back, on_failure=self.drop_lease)
         self.acknowledge()
 
     def report_missing(self) -> None:
@@ -287,6 +286,7 @@ class HeldCall:
 
     def leave_to_others(self) -> None:
         """Pass the call on to a worker of its queue that has the task, or hold it until there is one."""
+        self.drop_lease()
         self._end(self.request)
         if self.envelope.task_id:  # The broker does not limit how many of these wait in memory.
             self.envelope = self.envelope._replace(payload=None)
@@ -307,14 +307,15 @@ class HeldCall:
     ) -> None:
         if not self._has_ended:
             self._end(request := self.request)
-            self._endings.add(partial(self._settle, request, decide), is_next=is_next)
+            settle = partial(self._settle, request, decide)
+            self._endings.add(settle, on_failure=self.drop_lease, is_next=is_next)
             self.acknowledge()
 
     def _settle(
         self, request: Any, decide: Callable[[DurableAttempt], Ended | None]
     ) -> float | None:
         """Claim the call and store what ``decide`` returns. If that is None, leave the call to the next tick."""
-        self._keeper.leases.drop(self.offer.token)
+        self.drop_lease()
         attempt = claiming.claim(self.offer)
         if attempt is Refusal.NOT_YET:
             return _AGAIN
@@ -339,7 +340,7 @@ class HeldCall:
         """Let Celery store the result and call the error callbacks. Then let the keeper store the end."""
 
         def finish() -> None:
-            self._keeper.leases.drop(self.offer.token)
+            self.drop_lease()
             self._endings.resume()
 
         def store() -> None:
@@ -368,14 +369,13 @@ class HeldCall:
             if may_pass(error):
                 return _AGAIN
             log_error("settled", self.task.name, error)
-        self._keeper.leases.drop(self.offer.token)
-        self._keeper.unsettled.discard(self.offer.token)
+        self.drop_lease()
         self._do(self.follow)
         return None
 
     def undo_claim(self) -> None:
         """Release the row if the pool's claim has committed. Call this in a job of the keeper."""
-        self._keeper.leases.drop(self.offer.token)
+        self.drop_lease()
         self._store.undo_claim(self.offer.message_id, self.offer.token)
 
     def _give_back(self) -> None:
@@ -437,6 +437,14 @@ class HeldCall:
         self._keeper.leases.keep(
             KeptLease(offer.outbox, offer.token, DURABLE_CONSUMER, offer.message_id)
         )
+
+    def drop_lease(self) -> None:
+        """Stop renewing the lease. If the call's end is not stored, the lease ends as it does after a crash.
+
+        A job of the keeper that would call this must also have it as its ``on_failure``.
+        """
+        self._keeper.leases.drop(self.offer.token)
+        self._keeper.unsettled.discard(self.offer.token)
 
     @property
     def _endings(self) -> JobSeries:

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from time import monotonic, sleep
+from typing import NamedTuple
 from uuid import UUID
 
 from django_outbox.celery_workers.keeper import LAST_JOBS, Keeper, is_outage
@@ -49,6 +50,11 @@ class CallKeeper(Keeper):
         return any(series.is_busy for series in self._endings.copy().values())
 
 
+class _Job(NamedTuple):
+    run: AgendaJob
+    on_failure: Callable[[], object]
+
+
 class JobSeries:
     """Runs jobs of the keeper one after another, although a job may continue in Celery's main loop.
 
@@ -58,22 +64,27 @@ class JobSeries:
     def __init__(self, schedule: Callable[..., None]) -> None:
         """``schedule`` is ``Keeper.run_in_outbox()`` for one outbox. A job is repeated after an outage."""
         self._schedule = schedule
-        self._jobs = deque[AgendaJob]()
-        self._is_running = False
+        self._jobs = deque[_Job]()
+        self._running: _Job | None = None
         self._is_paused = False
 
     @property
     def is_busy(self) -> bool:
         """Whether a job is waiting or has not ended."""
-        return bool(self._jobs) or self._is_running or self._is_paused
+        return bool(self._jobs) or self._running is not None or self._is_paused
 
-    def add(self, job: AgendaJob, *, is_next: bool = False) -> None:
-        """Run the job after the others, or before them if it ``is_next``."""
+    def add(
+        self, job: AgendaJob, *, on_failure: Callable[[], object], is_next: bool = False
+    ) -> None:
+        """Run the job after the others, or before them if it ``is_next``.
+
+        ``on_failure`` means the same as in ``Keeper.run_in_outbox()``.
+        """
         if is_next:
-            self._jobs.appendleft(job)
+            self._jobs.appendleft(_Job(job, on_failure))
         else:
-            self._jobs.append(job)
-        self._schedule(self._run_next, key=self)
+            self._jobs.append(_Job(job, on_failure))
+        self._plan()
 
     def pause(self) -> None:
         """Start no further job until ``resume()``. Only the running job may call this."""
@@ -82,23 +93,37 @@ class JobSeries:
     def resume(self) -> None:
         """Continue with the next job."""
         self._is_paused = False
-        self._schedule(self._run_next, key=self)
+        self._plan()
+
+    def _plan(self) -> None:
+        self._schedule(self._run_next, key=self, on_failure=self._drop_failed)
+
+    def _take_next(self) -> _Job | None:
+        if self._jobs and not self._is_paused:
+            self._running = self._jobs[0]  # The series must not seem idle in between.
+            self._running = self._jobs.popleft()
+        return self._running
 
     def _run_next(self) -> float | None:
-        if self._is_paused or not self._jobs:
+        job = self._take_next()
+        if job is None:
             return None
-        self._is_running = True
-        job = self._jobs.popleft()
         try:
-            after = job()
-            if after is not None:
-                self._schedule(partial(self.add, job), after)
+            after = job.run()
         except Exception as error:
             if is_outage(error):
                 self._jobs.append(job)
-            else:
-                self._schedule(self._run_next, key=self)
+                self._running = None
             raise
-        finally:
-            self._is_running = False
+        if after is not None:
+            again = partial(self.add, job.run, on_failure=job.on_failure)
+            self._schedule(again, after, on_failure=job.on_failure)
+        self._running = None
         return 0.0 if self._jobs else None
+
+    def _drop_failed(self) -> None:
+        """Drop the job that has failed, or else the one for which the outbox could not be served."""
+        if job := self._running or self._take_next():
+            self._running = None
+            job.on_failure()
+            self._plan()

@@ -49,7 +49,8 @@ class Orphans:
         for delivery in ended.unrenewed():
             if delivery.lease_token not in self._unknown and delivery.pk not in self._waiting:
                 self._waiting.add(delivery.pk)
-                endings.add(partial(self._settle, ended, delivery))
+                forget = partial(self._waiting.discard, delivery.pk)
+                endings.add(partial(self._settle, ended, delivery), on_failure=forget)
 
     def _settle(self, ended: EndedLeases, delivery: Delivery) -> None:
         __traceback_hide__ = True

@@ -154,7 +154,7 @@ class Reception:
             failed.undo_claim()
             self.keeper.in_main_loop(partial(self._opener.prepare, held, ()))
 
-        self._waits.begin(held, try_again)
+        self._waits.begin(held, try_again, on_failure=failed.drop_lease)
         return True
 
     def receive_wake_up(

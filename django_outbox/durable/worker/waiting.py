@@ -27,12 +27,18 @@ class DatabaseWaits:
         self.down: set[str] = set()
         """The databases that have been down for so long that their calls no longer wait."""
 
-    def begin(self, held: HeldCall, job: Callable[[], None]) -> None:
+    def begin(
+        self, held: HeldCall, job: Callable[[], None], on_failure: Callable[[], None] | None = None
+    ) -> None:
         """Run the job in the keeper. If it fails or ``end()`` does not follow in time, give the call back."""
+
+        def fail() -> None:
+            if on_failure:
+                on_failure()
+            self._keeper.in_main_loop(partial(self._give_back, held))
+
         self._since[held] = monotonic()
-        self._keeper.run_in_outbox(
-            held.offer.outbox, job, on_failure=partial(self._give_back, held)
-        )
+        self._keeper.run_in_outbox(held.offer.outbox, job, on_failure=fail)
         self._keeper.set_timer(PATIENCE, self._end_long_waits, "patience")
 
     def end(self, held: HeldCall) -> None:

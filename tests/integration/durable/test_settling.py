@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from uuid import uuid4
 
 import pytest
@@ -12,11 +13,12 @@ from kombu.exceptions import OperationalError
 
 from django_outbox.consumers import guard
 from django_outbox.consumers.options import MAX_ATTEMPTS
+from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.calls.storing import NewCall
 from django_outbox.durable.envelopes import ENVELOPE
-from django_outbox.durable.worker import attempt, claiming, failures, settling
+from django_outbox.durable.worker import attempt, claiming, executing, failures, settling
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.models import (
     Delivery,
@@ -202,6 +204,56 @@ def test_a_lasting_error_in_the_keeper_lets_the_lease_end(durable, worker, inter
     assert worker.comes_to_rest()
     durable.later()
     assert (booked(), outcomes()) == ([1], [INTERRUPTED])
+
+
+@pytest.fixture
+def renewed(worker):
+    """The tokens of the leases that the worker's keeper renews."""
+    tokens = set()
+    worker.keeper.leases.keep = lambda lease: tokens.add(lease.token)
+    worker.keeper.leases.drop = tokens.discard
+    return tokens
+
+
+@pytest.mark.parametrize("error", [RuntimeError, ProgrammingError, SystemExit])
+@pytest.mark.parametrize("ending", ["unsettled", "lost", "not claimed", "claim failed"])
+def test_no_lease_is_renewed_if_the_keeper_fails_before_its_job_begins(
+    durable, worker, renewed, intercept, store, monkeypatch, ending, error
+):
+    monkeypatch.setattr(executing, "BRIEFLY", timedelta(0))
+    paying(durable).delay()
+    call = worker.take()
+    if ending == "unsettled":
+        intercept(store, "finish_and_record", before=[InterfaceError])
+    elif ending != "lost":
+        fault = InterfaceError if ending == "not claimed" else RuntimeError
+        intercept(claiming, "claim", before=[fault])
+    end = call.accept().lose if ending == "lost" else call.run().report
+    [token] = renewed
+
+    intercept(OutboxTable, "served", before=[error])
+    with pytest.raises(error):
+        end()
+
+    assert token not in renewed
+    assert not worker.keeper.unsettled
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_failed_job_does_not_hold_up_the_end_of_other_calls(worker, intercept, has_begun):
+    seen = []
+    endings = worker.keeper.endings(OutboxTable("default"))
+    endings.add(script(RuntimeError), on_failure=lambda: seen.append("first failed"))
+    endings.add(lambda: seen.append("second ran"), on_failure=lambda: seen.append("second failed"))
+    if not has_begun:
+        intercept(OutboxTable, "served", before=[RuntimeError])
+
+    with pytest.raises(RuntimeError):
+        worker.run_jobs()
+    worker.run_jobs()
+
+    assert seen == ["first failed", "second ran"]
+    assert not endings.is_busy
 
 
 def test_a_success_is_reported_although_its_place_cannot_be_freed(durable, worker, intercept):
