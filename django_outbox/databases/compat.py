@@ -237,6 +237,10 @@ def close_if_unusable(connection: BaseDatabaseWrapper) -> None:
         connection.close_at = close_at  # Celery 5.5 needs it to close the connection after a task.
 
 
+def _uses_pymysql(connection: Any) -> bool:
+    return bool(connection.Database.__name__ == "pymysql")
+
+
 def is_dead(connection: BaseDatabaseWrapper, error: BaseException) -> bool:
     """Return whether the open connection has ended with this error of its driver.
 
@@ -249,8 +253,10 @@ def is_dead(connection: BaseDatabaseWrapper, error: BaseException) -> bool:
         severity = getattr(getattr(error, "diag", None), "severity", None)
         return bool(driver.closed) or severity in ("FATAL", "PANIC")
     if connection.vendor == "mysql":
+        # mysqlclient does not reconnect by default, and warns of the option.
+        options = {"reconnect": False} if _uses_pymysql(connection) else {}
         try:
-            driver.ping(False)
+            driver.ping(**options)
         except connection.Database.Error:  # type: ignore[attr-defined]
             return True
     return False
@@ -359,8 +365,7 @@ def connect_in_time(
     Only PyMySQL needs help with that.
     """
     __traceback_hide__ = True
-    is_pymysql = connection.Database.__name__ == "pymysql"  # type: ignore[attr-defined]
-    if not is_pymysql or params.get("read_timeout"):
+    if not _uses_pymysql(connection) or params.get("read_timeout"):
         return connect(params)
     driver = connect({**params, "read_timeout": params["connect_timeout"]})
     driver._read_timeout = None
