@@ -131,6 +131,12 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
     return bool(pid == connection.connection.info.backend_pid)
 
 
+def is_refused_login(alias: str, failure: BaseException) -> bool:
+    """Return whether a driver's failure to connect is the server's answer, so the server was reached."""
+    sessions = SESSIONS.get(connections[alias].vendor)
+    return sessions is not None and sessions.is_refusal(failure)
+
+
 def may_have_ended(driver: Any) -> bool:
     """Return whether the server or a pooler seems to have closed this idle connection, without a round trip."""
     try:

@@ -7,8 +7,8 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.connecting import is_refused_login
 from django_outbox.databases.errors import describe_error, failure_to_connect
-from django_outbox.databases.sessions import SESSIONS
 from django_outbox.encryption.scanning.locations import is_replica
 from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
 from django_outbox.foundation.orm.tenancy import configured
@@ -25,8 +25,7 @@ def unreadable(alias: str, error: Exception) -> Diagnosis:
     details = ""
     if failure := failure_to_connect(error):
         details = describe_error(error)  # It names the host and the user, so it is not public.
-        sessions = SESSIONS.get(connections[alias].vendor)
-        if sessions and sessions.is_refusal(failure):
+        if is_refused_login(alias, failure):
             reason = _("the server has refused the login")
     summary = text % {"alias": alias, "error": reason}
     return Diagnosis("database", Level.ERROR, alias, summary, details=details)
