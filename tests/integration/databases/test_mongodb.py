@@ -30,7 +30,7 @@ from django_outbox.operations.prune import prune
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_mongodb
-from tests.support.mongodb import another_server
+from tests.support.mongodb import another_server, with_options
 from tests.support.rows import LIMITS
 from tests.support.threads import elsewhere
 
@@ -247,6 +247,12 @@ def test_a_server_that_is_away_is_an_outage(database: Database) -> None:
             database.claim(LIMITS, "host:1")
         assert is_disconnect(raised.value)
         assert is_transient(raised.value)
+
+
+def test_a_refused_login_is_an_outage(database: Database) -> None:
+    with with_options(username="nobody", password="wrong"), pytest.raises(DatabaseError) as raised:
+        database.claim(LIMITS, "host:1")
+    assert is_disconnect(raised.value)
 
 
 def test_a_transaction_commits_and_runs_its_callbacks_inside_djangos_atomic(database):
