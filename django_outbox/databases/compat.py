@@ -282,7 +282,7 @@ def watch_errors(note: Callable[[BaseDatabaseWrapper, BaseException], None]) -> 
             note(self.wrapper, error)
             convert(self, kind, error, traceback)
 
-    DatabaseErrorWrapper.__exit__ = note_and_convert  # type: ignore[method-assign,assignment]
+    DatabaseErrorWrapper.__exit__ = note_and_convert  # type: ignore[method-assign]
 
 
 @needs(WATCHED_CONNECTIONS, otherwise=skip)
