@@ -234,3 +234,21 @@ def test_dead_letters_are_not_missed(pair):
     pair.wait(lambda: not pair.has_gaps(), "the reader has decided")
     assert pair.alarms() == []
     assert ALARM not in pair.worker.text
+
+
+@pytest.mark.full
+def test_counting_begins_again_right_after_another_kind_of_process(pair):
+    pair.leave_in_queue(2)
+    pair.channel.queue_purge(pair.queue)
+    del pair.expected[-2:]  # That process has handled them.
+    pair.execute(
+        "UPDATE django_outbox_consumerprocess"
+        " SET seen_at = now(), reports = replace(reports::text, 'has_series', 'other')::jsonb"
+    )
+    pair.start_worker()
+    pair.issue_and_book()
+    pair.leave_in_queue(3)
+    pair.channel.queue_purge(pair.queue)
+    pair.start_worker()
+    pair.issue_and_book()
+    pair.cure(3)

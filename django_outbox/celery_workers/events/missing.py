@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Final
+
+from django.db import connections
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.celery_workers.events.reader_lease import in_outbox
 from django_outbox.context import fitted
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_microseconds, as_parameter, as_utc, read_clock
 from django_outbox.databases.connection_cache import in_background, tenants_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.deliveries.gaps import edit_series, note_count
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.counts import Count, Ranges, counts_in, without
-from django_outbox.models import ConsumerProcess, ReceivedSeries, WakeUpCount
+from django_outbox.models import CONSUMER_SILENCE, ConsumerProcess, ReceivedSeries, WakeUpCount
 from django_outbox.observers import untraced
 from django_outbox.operations.missing_events import advice_for, summary_of
 
@@ -27,8 +30,8 @@ from django_outbox.operations.missing_events import advice_for, summary_of
 GRACE: Final = 20.0
 #: The same, if RabbitMQ has lately counted a consumer of a lost node, which may have them.
 _LONG_GRACE: Final = 300.0
-#: The seconds for which a process may have run after its last heartbeat, by the sender's clock.
-_SKEW: Final = 60.0
+#: How far a sender's clock may be ahead.
+_SKEW: Final = timedelta(seconds=5)
 
 
 class GapWatch:
@@ -123,9 +126,13 @@ def _last_uncounted(queue: str, alias: str) -> int:
     processes = ConsumerProcess.objects.using(alias).order_by("-seen_at")
     rows = WakeUpCount.objects.using(alias)  # Its row outlasts the heartbeat.
     name = fitted(f"uncounted {queue}", 255)
-    for seen_at, reports in processes.values_list("seen_at", "reports"):
+    for seen_at, stopped_at, reports in processes.values_list("seen_at", "stopped_at", "reports"):
         if any(each.get("queue") == queue and not each.get("has_series") for each in reports):
-            rows.update_or_create(job=name, defaults={"sent_at": seen_at})
+            # A killed process has run for a while after its last heartbeat, but not beside this reader.
+            latest = as_utc(seen_at) + (_SKEW if stopped_at else CONSUMER_SILENCE)
+            ended = as_parameter(min(latest, read_clock(alias)), connections[alias])
+            if not rows.filter(job=name, sent_at__gt=seen_at).exists():
+                rows.update_or_create(job=name, defaults={"sent_at": ended})
             break
     last = rows.filter(job=name).values_list("sent_at", flat=True).first()
-    return int((as_utc(last).timestamp() + _SKEW) * 1000) if last else 0
+    return as_microseconds(last) // 1000 if last else 0
