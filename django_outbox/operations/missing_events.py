@@ -21,8 +21,6 @@ from django_outbox.tenants import current_tenant, sharing_tenant
 
 def missing_events(alias: str, queue: str | None = None) -> list[ReceivedSeries]:
     """Return the series that are reported, in one queue or in all."""
-    if not has_table(ReceivedSeries, alias):
-        return []
     rows = ReceivedSeries.objects.using(alias).filter(is_reported=True).order_by("queue", "name")
     return [row for row in rows if queue in (None, row.queue)]
 

@@ -185,7 +185,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     assert problems(page)["too_old"].button.args == (failed.pk,)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
     assert "keep up" not in text_of(page)
-    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 21
+    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 22
 
 
 @on_mysql

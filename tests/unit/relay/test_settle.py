@@ -36,5 +36,5 @@ def test_a_settle_that_the_database_refuses_logs_the_cause(
     )
 
     assert settled.lost == 1
-    named = [each.getMessage() for each in caplog.records if "(DiskFull)" in each.getMessage()]
+    named = [each.getMessage() for each in caplog.records if ".DiskFull)" in each.getMessage()]
     assert len(named) == 2
