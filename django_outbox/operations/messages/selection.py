@@ -36,7 +36,7 @@ from django_outbox.operations.messages.task_names import (
     destinations_of_tasks,
     patterns_of_task,
 )
-lazy from django_outbox.operations.missing_events import has_numbers
+lazy from django_outbox.operations.messages.sent_numbers import has_numbers
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import DeadLetter
