@@ -376,7 +376,7 @@ class RabbitMQSource(Source):
 
     def _refuse_to_overtake(self) -> None:
         """Refuse to read partitions while earlier events wait in the queue that they have replaced."""
-        for queue in {it.name for it in self.queues.values() if it.is_ordered}:
+        for queue in {it.name for it in self.queues.values()}.difference(self.queues):
             try:
                 number = left_unpartitioned(queue, self._options.connection)
             except BrokerUnavailable as error:

@@ -442,7 +442,9 @@ def _uses_database(options: Mapping[str, Any]) -> bool:
     aliases = [each for each in database_publishers() if each != DURABLE_TASKS]
     publisher = options["publisher"]
     if not options["queue"]:
-        if not publisher and outbox_settings().relay_handles_deliveries and broker_queues():
+        settings = outbox_settings()
+        names_none = settings.relay_handles_deliveries and len(settings.routes.publishers) == 1
+        if names_none and not publisher and broker_queues():
             aliases.remove("default")  # A service that only reads a broker has not chosen it.
         # A project whose only deliveries are webhooks has no broker to receive from either.
         only_relays = options["relay"] and {*delivering_publishers(outbox_settings())} - {
