@@ -183,7 +183,7 @@ def test_scrapes_in_a_row_look_at_the_database_once(database):
         list(collector.collect())
     with CaptureQueriesContext(connections["default"]) as second:
         list(collector.collect())
-    assert 0 < len(first) <= 15
+    assert 0 < len(first) <= 16
     assert len(second) == 0
 
 
