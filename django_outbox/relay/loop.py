@@ -508,6 +508,9 @@ class Relay:
         """Number the messages, and return False if the database stays down. They are then not sent."""
 
         def write() -> set[int]:
+            # Each query would take ten times as long once another thread is encoding this batch.
+            for earlier in self._in_flight.answered:
+                self._settler.confirm(earlier)
             messages = [row.message for row in part.batch.claimed]
             part.numbers = give_numbers(self.database, queue, messages)
             return set()

@@ -93,7 +93,7 @@ class InFlightBatch:
     is_forwarded: bool = False
     """Whether the rows are deliveries. An unfinished delivery always blocks its whole aggregate."""
     numbers: Mapping[UUID, Number] = field(default_factory=dict)
-    """The numbers of the messages, if the publisher needs any."""
+    """The numbers of the messages, if the publisher needs any, until their receipts are recorded."""
 
 
 class InFlightBatches:
@@ -146,6 +146,11 @@ class InFlightBatches:
     def full_publishers(self) -> set[str]:
         """Return the publishers that have the maximum number of batches in flight."""
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
+
+    @property
+    def answered(self) -> list[InFlightBatch]:
+        """Return the batches in flight that have all their receipts."""
+        return [part for part in self._in_flight if len(part.receipts) == len(part.batch)]
 
     def is_exhausted(self, claimed: Claimed, publisher: str | None = None) -> bool:
         """Return whether the row has no attempts left with this publisher, by default its route's."""

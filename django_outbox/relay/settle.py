@@ -78,7 +78,7 @@ class BatchSettler:
             self._breakers.record(part.publisher, part.receipts.values(), part.batch.started)
         outcomes = self._decide(part)
         if part.numbers:
-            write_through_outage(self._database, part.batch, partial(self._confirm, part), pause)
+            write_through_outage(self._database, part.batch, partial(self.confirm, part), pause)
         if self._forwarder.holds(part.batch):
             totals = self._forwarder.settle(part, outcomes, pause)
         else:
@@ -102,8 +102,10 @@ class BatchSettler:
         self._claimer.note_settled(batch.claimed, held)
         return Totals(claimed=len(held), released=len(held))
 
-    def _confirm(self, part: InFlightBatch) -> set[int]:
+    def confirm(self, part: InFlightBatch) -> set[int]:
+        """Record which of the batch's numbers are confirmed, and return no lost rows."""
         confirm_numbers(self._database, part.numbers, part.receipts.values())
+        part.numbers = {}
         return set()
 
     def _decide(self, part: InFlightBatch) -> dict[int, Settlement]:
