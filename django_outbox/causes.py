@@ -16,7 +16,7 @@ CAUSE_LENGTH: Final = 30
 
 
 class Cause(StrEnum):
-    """Why an attempt failed. The values are stored, so they never change.
+    """Why an attempt failed, or why work ended without one. The values are stored, so they never change.
 
     A stored cause can also be empty, or a code of another version or of a third-party publisher.
     """
@@ -73,7 +73,7 @@ class Cause(StrEnum):
     ERASED = auto()
     """The handler used an erased value, or tried to store data for an erased person."""
     EXPIRED = auto()
-    """A Django task had not started by its deadline."""
+    """The message had not been sent, or its task had not started, by its deadline."""
     MALFORMED = auto()
     """The message cannot be parsed."""
     NOT_STORED = auto()
@@ -94,12 +94,18 @@ class Cause(StrEnum):
     """The message waits, because the handler has raised an exception that ``outage_on`` names."""
 
     # Publishing and handling.
+    CANCELLED = auto()
+    """The application cancelled the message before its first attempt."""
+    REPLACED = auto()
+    """A newer message took over the message's key before its first attempt."""
     TENANT_RETIRED = auto()
     """The message's tenant was deleted."""
     OTHER_TENANT = auto()
     """The message is in one tenant's own outbox, but belongs to another tenant."""
 
 
+#: The causes which mean that the application has taken a message back.
+CANCELLING_CAUSES = (Cause.CANCELLED, Cause.REPLACED)
 #: The causes which mean that nothing receives a topic.
 UNROUTABLE_CAUSES = (Cause.UNHANDLED, Cause.RETURNED, Cause.NO_ROUTE)
 #: The causes which mean that one queue or partition accepts nothing. They count no attempt.

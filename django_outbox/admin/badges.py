@@ -21,7 +21,6 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.fan_out import stored_queue
-from django_outbox.deliveries.recovery.marks import without_notes
 from django_outbox.deliveries.recovery.stages import is_revoked_call
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage, Status
@@ -194,9 +193,8 @@ def _errors(
     found += [(each.name, each.error) for each in failed if each.progress == state]
     if found or (own and state not in _SUCCEEDED):
         return [error if task_of(message.topic) else f"{name}: {error}" for name, error in found]
-    # An earlier release may have restored the message, and left the note of its discard.
     is_discarded = message.status == Status.DISCARDED
-    return [message.last_error if is_discarded else without_notes(message.last_error)]
+    return [message.error_and_reason if is_discarded else message.last_error]
 
 
 def shown_state(message: OutboxMessage) -> TextChoices:

@@ -27,7 +27,7 @@ def try_now_page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpRes
         raise Http404
     name = task_of(outage.topic) or outage.destination.name
     rows = visible(admin, request, waiting_for(outage, alias))
-    first = rows.order_by("available_at").first() if outage.since else None
+    first = rows.order_by("is_paused", "available_at").first() if outage.since else None
     if first is None:
         return admin.redirect_with_message(request, _("No message waits for the service."), back)
     if request.method != "POST":

@@ -467,7 +467,7 @@ class Database(Transactions):
     def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
         """Return the ids of the earliest paused messages in the aggregates of the given rows.
 
-        A paused message is *parked*: its due time is moved far into the future (see parking.py).
+        A paused message is *parked*, which hides it from claims (see parking.py).
         The result has up to two ids per aggregate: the earliest parked message that has been
         attempted, and the earliest that has not. Messages whose topic is in ``unordered`` are
         ignored.

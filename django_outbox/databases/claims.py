@@ -35,7 +35,8 @@ from uuid import UUID, uuid4
 from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
-from django_outbox.databases.lifecycle import NOT_COUNTED, SUSPECT
+from django_outbox.databases.columns import LastAttempt
+from django_outbox.databases.lifecycle import UNCOUNTED
 from django_outbox.messages import Message
 from django_outbox.messages.batches import Claimed, Limits
 from django_outbox.messages.routing import TopicSelection, pattern_regex
@@ -172,13 +173,14 @@ AND (aggregate_type, aggregate_id, topic)
 # SQLite uses a partial index only if the condition is spelt like that of the index.
 _FRESH_OF_TYPE = """
 status = 'pending' AND attempts = 0 AND NOT (aggregate_id = '') AND aggregate_type = {table}.aggregate_type
+AND is_paused = FALSE
 """
 _IS_NOT_BEHIND = f"""
 (
     SELECT 1 FROM {{table}} AS earlier
     WHERE {_FRESH_OF_TYPE} AND {{same_aggregate}} AND available_at <= {{table}}.available_at
         AND (available_at < {{table}}.available_at OR id < {{table}}.id) AND {{elsewhere}}
-    ORDER BY aggregate_id, aggregate_type, available_at
+    ORDER BY aggregate_id, aggregate_type, is_paused, available_at
     LIMIT 1
 ) IS NULL
 """
@@ -295,7 +297,7 @@ END
 
 @lru_cache(maxsize=256)
 def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> ClaimRule:
-    """Return the SQL that selects the outbox rows that match ``limits`` and are not leased or blocked.
+    """Return the SQL that selects the outbox rows that match ``limits`` and are not leased, paused or blocked.
 
     The caller adds the condition on the status and the limits on rows and bytes.
 
@@ -303,7 +305,8 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
     parameter, the returned parameters contain the placeholder ``DUE_SINCE`` instead of its value,
     so that the result can be cached.
     """
-    condition = f"{due}(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
+    is_unleased = f"(lease_expires_at IS NULL OR lease_expires_at <= {dialect.now})"
+    condition = f"is_paused = FALSE AND {due}{is_unleased}"
     has_due_since = "%s" in due
     params: tuple[Any, ...] = (DUE_SINCE,) if has_due_since else ()
     if limits.by_priority:
@@ -605,7 +608,7 @@ MESSAGE_COLUMNS = (
 #: exactly as it is stored, without being decoded. ``unroutable_for`` is computed: it is the number
 #: of seconds since ``unroutable_since``. So is ``found``, which is the same in every row.
 CLAIMED_COLUMNS = (
-    *("id", "attempts", "size", "unroutable_for", "last_error", "routed_to", "found"),
+    *("id", "attempts", "size", "unroutable_for", "last_attempt", "routed_to", "found"),
     *MESSAGE_COLUMNS,
 )
 #: The bits of the column ``found``. Each saves the relay a query for a batch. See relay/router.py.
@@ -632,7 +635,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             attempts,
             size,
             unroutable_for,
-            last_error,
+            last_attempt,
             routed_to,
             _found,
             message_id,
@@ -647,8 +650,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
             correlation_id,
             causation_id,
         ) = row
-        # At the first attempt, the last error is from before a requeue or a replay.
-        uncounted = int(attempts > 1 and last_error.startswith(NOT_COUNTED))
+        uncounted = int(attempts > 1 and last_attempt in UNCOUNTED)
         attempts -= uncounted
         if type(message_id) is not UUID:
             message_id = UUID(message_id)
@@ -673,7 +675,7 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         waited = None
         if unroutable_for is not None and attempts > 1:  # Else it predates a requeue.
             waited = timedelta(seconds=float(unroutable_for))
-        is_suspect = uncounted == 1 and last_error == SUSPECT
+        is_suspect = uncounted == 1 and last_attempt == LastAttempt.SUSPECT
         claimed.append(
             Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect, routed_to)
         )

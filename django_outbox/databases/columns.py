@@ -9,19 +9,22 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import CharField, JSONField, TextChoices, TextField
+from django.db.models import BooleanField, CharField, JSONField, TextChoices, TextField
+from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases import compat
 from django_outbox.databases.mysql_json import JSONText
 
 if TYPE_CHECKING:
+    _BooleanField = BooleanField[bool, bool]
     _CharField = CharField[str, str]
     _OptionalCharField = CharField[str | None, str | None]
     _TextField = TextField[str, str]
     _OptionalTextField = TextField[str | None, str | None]
 else:
     # They are generic only in the type stubs.
+    _BooleanField = BooleanField
     _CharField = CharField
     _OptionalCharField = CharField
     _TextField = TextField
@@ -40,6 +43,36 @@ class Status(TextChoices):
     PUBLISHED = "published", _("published")
     DEAD = "dead", _("dead")
     DISCARDED = "discarded", _("discarded")
+
+
+class LastAttempt(TextChoices):
+    """What a relay must know about the last attempt to publish a message. Usually, there is nothing."""
+
+    NOT_COUNTED = "not_counted", _("not counted")
+    """An outage or a postponement has ended it. ``attempts`` includes it, but ``MAX_ATTEMPTS`` does not."""
+    SUSPECT = "suspect", _("suspect")
+    """Its lease has expired, so it is not counted either. The message may have crashed the relay."""
+    ALONE = "alone", _("published alone")
+    """A suspect message is being published alone. If this lease expires too, the attempt counts."""
+
+
+class IndexedBooleanField(_BooleanField):
+    """A ``BooleanField`` that every database can look up in an index."""
+
+
+@IndexedBooleanField.register_lookup
+class _Is(Exact):  # type: ignore[type-arg]  # It is generic only in the type stubs.
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        # Django would write "NOT column", for which SQLite uses no index.
+        column, params = self.process_lhs(compiler, connection)
+        return f"{column} = {'TRUE' if self.rhs else 'FALSE'}", params
+
+    def as_mql(self, compiler: Any, connection: BaseDatabaseWrapper, as_expr: bool = False) -> Any:
+        """Return the condition for django-mongodb-backend. A document without the field has False."""
+        column = self.lhs.as_mql(compiler, connection, as_expr=as_expr)
+        if as_expr:
+            return {"$eq" if self.rhs else "$ne": [column, True]}
+        return {column: True if self.rhs else {"$in": [False, None]}}
 
 
 class ExactCharField(_CharField):

@@ -9,7 +9,7 @@
                                     '-------> discarded (expired)
 
 All states except published, dead and discarded have the status ``pending``. They differ in their
-due time, attempts and lease, and ``OutboxMessageQuerySet`` has a filter for each. These changes are
+due time, attempts, lease and ``is_paused``, and ``OutboxMessageQuerySet`` has a filter for each. These changes are
 not in the diagram:
 
 - An operator can discard a message that is dead, or pending and not in flight. If it was being
@@ -28,7 +28,7 @@ claim and the settle in their dialect. These rules hold:
 - A pending message with ``attempts`` above 0 blocks the later messages of its aggregate (see
   claims.py). An attempt that a crash or an outage interrupts does not count towards
   ``MAX_ATTEMPTS``, but resetting the column would let those messages overtake. So it stays one too
-  high, and the prefix ``NOT_COUNTED`` in ``last_error`` tells the relay to subtract one. For example,
+  high, and ``last_attempt`` tells the relay to subtract one. For example,
   after a crash during the first attempt, the column is 1 and no attempt has counted.
 
 Erasure and key rotation rewrite payloads, and pruning deletes rows. None of them changes a state.
@@ -43,26 +43,27 @@ from operator import itemgetter
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
-from django.db.models import Case, F, Q, QuerySet, TextField, Value, When
-from django.db.models.functions import Concat, Least
+from django.db.models import Case, F, Q, QuerySet, Value, When
+from django.db.models.functions import Least
 
 from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import Status
-from django_outbox.databases.parking import is_parked, shifted
+from django_outbox.databases.columns import LastAttempt, Status
+from django_outbox.databases.discards import stored_reason
+from django_outbox.databases.parking import IS_DUE_LATER
 from django_outbox.foundation.logs.text import storable_text
 from django_outbox.messages.batches import Dead, Expired, Published, Released, Retry, Settlement
 from django_outbox.messages.routing import Kind
 
-# Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
+# Texts for ``last_error``, which only people read. Some are written into SQL, so they have no quotes.
 
-NOT_COUNTED = "No attempt was counted: "
-#: The ``last_error`` of a message that was in flight when a lease expired. It may have crashed the
-#: relay, so it is published alone next time.
-SUSPECT = f"{NOT_COUNTED}a relay died or lost its lease, so the message is published alone"
-#: The ``last_error`` that is stored just before a suspect message is published alone. If this lease
-#: expires too, the message is taken to be the cause, and the attempt counts.
-ALONE = "A relay died or lost its lease, so the message was published alone"
+_NOT_COUNTED = "No attempt was counted: "
+SUSPECT_REASON = f"{_NOT_COUNTED}a relay died or lost its lease, so the message is published alone"
+_ALONE_REASON = "A relay died or lost its lease, so the message was published alone"
+EXPIRED_REASON = "the message expired before it was sent"
+
+#: The values of ``last_attempt`` with which ``attempts`` is one too high.
+UNCOUNTED = (LastAttempt.NOT_COUNTED.value, LastAttempt.SUSPECT.value)
 
 
 # Enqueuing.
@@ -92,11 +93,12 @@ def create_published(rows: QuerySet[Any], **columns: Any) -> None:
 _COUNT_ATTEMPT = f"""
 attempts = attempts + CASE
     WHEN lease_token IS NULL THEN 1
-    WHEN last_error = '{ALONE}' THEN 2
-    WHEN attempts > 1 AND substr(last_error, 1, {len(NOT_COUNTED)}) = '{NOT_COUNTED}' THEN 0
+    WHEN last_attempt = '{LastAttempt.ALONE}' THEN 2
+    WHEN attempts > 1 AND last_attempt IN {UNCOUNTED} THEN 0
     ELSE 1
 END,
-last_error = CASE WHEN lease_token IS NULL THEN last_error ELSE '{SUSPECT}' END
+last_attempt = CASE WHEN lease_token IS NULL THEN last_attempt ELSE '{LastAttempt.SUSPECT}' END,
+last_error = CASE WHEN lease_token IS NULL THEN last_error ELSE '{SUSPECT_REASON}' END
 """
 
 
@@ -115,24 +117,24 @@ def extend_lease(rows: QuerySet[Any], token: UUID, duration: timedelta) -> None:
 
 def mark_alone(rows: QuerySet[Any], token: UUID, attempts: int) -> int:
     """Record that a suspect message is about to be published alone. Return 0 if its lease is lost."""
-    return rows.filter(lease_token=token).update(attempts=attempts, last_error=ALONE)
+    held = rows.filter(lease_token=token)
+    return held.update(attempts=attempts, last_attempt=LastAttempt.ALONE, last_error=_ALONE_REASON)
 
 
 # Settling. These are the assignments for each outcome.
 
 PUBLISHED = "status = 'published', published_at = {now}"
 #: For a durable call whose delivery a worker has created. It is stored as a relay would have stored it.
-PUBLISHED_WITHOUT_RELAY = f"{PUBLISHED}, attempts = attempts + 1"
+PUBLISHED_WITHOUT_RELAY = f"{PUBLISHED}, attempts = attempts + 1, is_paused = FALSE"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
-EXPIRED_REASON = "the message expired before it was sent"
-EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
+EXPIRED = f"status = 'discarded', last_cause = '{Cause.EXPIRED}', last_error = '{EXPIRED_REASON}'"
 #: The assignments for a failed attempt. The fields of ``FailedAttempt`` are available as columns.
 #: The attempts of an unroutable message do not count, except for the first, which keeps the row
 #: busy so that later rows cannot overtake it. An ``unroutable_since`` from before a requeue, which
 #: resets attempts to 0, is overwritten. Keep this order, because MySQL lets later assignments see
 #: earlier ones.
 FAILED = """
-last_error = reason, last_cause = cause,
+last_error = reason, last_cause = cause, last_attempt = nullif(attempt, ''),
 status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
 available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
 unroutable_since = CASE
@@ -142,6 +144,8 @@ unroutable_since = CASE
 END,
 attempts = attempts - refund - CASE WHEN is_charged = 0 AND attempts - refund > 1 THEN 1 ELSE 0 END
 """
+#: A message can be parked after its lease has expired, and its relay can still settle it then.
+_LEASE_ENDS = "lease_token = NULL, lease_expires_at = NULL, is_paused = FALSE"
 
 
 def settling(outcome: str, *, now: str, due: str) -> str:
@@ -149,7 +153,7 @@ def settling(outcome: str, *, now: str, due: str) -> str:
 
     ``now`` and ``due`` are the expressions of those names in the database's ``Dialect``.
     """
-    return f"{outcome.format(now=now, due=due)}, lease_token = NULL, lease_expires_at = NULL"
+    return f"{outcome.format(now=now, due=due)}, {_LEASE_ENDS}"
 
 
 # The settle statements for databases that support UPDATE … RETURNING.
@@ -183,6 +187,8 @@ class FailedAttempt(NamedTuple):
     refund: int = 0
     """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
     cause: str = ""
+    attempt: str = ""
+    """The value for ``last_attempt``, or an empty string for NULL."""
 
 
 @dataclass(slots=True)
@@ -207,18 +213,24 @@ class Settled:
                 case Published():
                     settled.published.append(row_id)
                 case Released(stays_suspect=True):
-                    settled.failed.append(FailedAttempt(row_id, 0.0, SUSPECT, 1))
+                    suspect = LastAttempt.SUSPECT.value
+                    failed = FailedAttempt(row_id, 0.0, SUSPECT_REASON, 1, attempt=suspect)
+                    settled.failed.append(failed)
                 case Released():
                     settled.released.append(row_id)
                 case Expired():
                     settled.expired.append(row_id)
                 case Retry(delay, reason, _, is_charged, refund, keeps_position):
                     seconds = max(delay.total_seconds(), 0.0)
+                    attempt = ""
                     if keeps_position:
-                        reason = NOT_COUNTED + reason
+                        attempt = LastAttempt.NOT_COUNTED.value
+                        reason = _NOT_COUNTED + reason
                     text = storable_text(reason)
                     cause = settlement.last_cause[:CAUSE_LENGTH]
-                    failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund, cause)
+                    failed = FailedAttempt(
+                        row_id, seconds, text, int(is_charged), refund, cause, attempt
+                    )
                     settled.failed.append(failed)
                 case Dead(reason, _, refund):
                     text = storable_text(reason)
@@ -247,36 +259,40 @@ class Settled:
 
 #: A filter for postponed messages that have no aggregate. Like scheduled messages, they have no
 #: attempts and are due later, but a relay has claimed them before.
-_POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
+_POSTPONED = Q(~Q(leased_by=""), IS_DUE_LATER, status=Status.PENDING, attempts=0)
 _WAS_TRIED = Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED
 #: A filter for the messages that ``requeue()`` changes, unless they are in flight.
-CAN_REQUEUE = Q(status=Status.DEAD) | _WAS_TRIED & ~is_parked()
+CAN_REQUEUE = Q(status=Status.DEAD) | Q(_WAS_TRIED, is_paused=False)
 #: The statuses of the messages that ``discard()`` changes, unless they are in flight.
 UNPUBLISHED = (Status.DEAD, Status.PENDING)
+_DUE_NOW = {"available_at": DatabaseNow(), "is_paused": False}
 #: These values end a lease, even an expired one, so that its relay cannot settle the message. The
 #: due time of a dead or discarded message is the start of its retention period.
-_TAKEN_AWAY = {"available_at": DatabaseNow(), "lease_token": None, "lease_expires_at": None}
+_TAKEN_AWAY = {**_DUE_NOW, "lease_token": None, "lease_expires_at": None}
 _PENDING_AGAIN = {
     "status": Status.PENDING,
+    "is_paused": False,
     "attempts": 0,
     "unroutable_since": None,
+    "last_attempt": None,
     "discarded_at": None,
+    "discard_reason": None,
 }
 
 
 def make_due(rows: QuerySet[Any]) -> int:
     """Make pending messages due now. They keep their attempts, and so still block later messages."""
-    return rows.update(available_at=DatabaseNow())
+    return rows.update(**_DUE_NOW)
 
 
 def park(rows: QuerySet[Any]) -> int:
     """Hide due messages from claims because of a pause. The caller must have locked them."""
-    return rows.update(available_at=shifted(rows.db, parks=True))
+    return rows.update(is_paused=True)
 
 
 def unpark(rows: QuerySet[Any]) -> int:
-    """Give paused messages their due time back. The time of the pause does not count as lateness."""
-    return rows.update(available_at=shifted(rows.db, parks=False), requeued_at=DatabaseNow())
+    """Let claims find paused messages again. The time of the pause does not count as lateness."""
+    return rows.update(is_paused=False, requeued_at=DatabaseNow())
 
 
 def requeue(rows: Any) -> int:
@@ -296,20 +312,17 @@ def requeue(rows: Any) -> int:
     return changed
 
 
-def discard(rows: Any, line: str) -> int:
-    """Discard the dead and pending messages that are not in flight, and add ``line`` to their error."""
-    error: F | Case = F("last_error")
-    if line:
-        appended = Concat(F("last_error"), Value(f"\n{line}"))
-        error = _new_error(Q(last_error=""), line, appended)
+def discard(rows: Any, reason: str) -> int:
+    """Discard the dead and pending messages that are not in flight, for an operator's reason."""
+    stored = stored_reason(reason)
     free: QuerySet[Any] = rows.not_leased().filter(status__in=UNPUBLISHED)
     # Only the replay is discarded, so the message still counts as published.
     replays = free.filter(replayed_at__isnull=False).update(
-        **_TAKEN_AWAY, status=Status.PUBLISHED, published_at=F("replayed_at"), last_error=error
+        **_TAKEN_AWAY, status=Status.PUBLISHED, published_at=F("replayed_at"), discard_reason=stored
     )
-    values = {"status": Status.DISCARDED, "last_error": error, "discarded_at": DatabaseNow()}
+    values = {"status": Status.DISCARDED, "discard_reason": stored, "discarded_at": DatabaseNow()}
     # A scheduled message keeps its due time, so that it does not run early if it is restored.
-    later = free.filter(~is_parked(), attempts=0, available_at__gt=DatabaseNow())
+    later = free.filter(IS_DUE_LATER, attempts=0)
     scheduled = later.update(**values, lease_token=None, lease_expires_at=None)
     others = free.update(**_TAKEN_AWAY, **values)
     return replays + scheduled + others
@@ -323,11 +336,10 @@ def undo_discard(rows: QuerySet[Any]) -> int:
     return discarded.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
 
 
-def cancel(rows: QuerySet[Any], reason: str) -> int:
+def cancel(rows: QuerySet[Any], reason: str, cause: Cause) -> int:
     """Discard messages that the caller has locked, and has found to be never attempted."""
-    return rows.update(
-        status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
-    )
+    why = {"last_error": reason, "last_cause": cause.value, "discard_reason": None}
+    return rows.update(**_DUE_NOW, **why, status=Status.DISCARDED, published_at=None)
 
 
 def mark_dead(rows: QuerySet[Any], reason: str, cause: Cause) -> int:
@@ -344,9 +356,6 @@ def replay(rows: QuerySet[Any]) -> int:
         available_at=DatabaseNow(),
         published_at=None,
         replayed_at=DatabaseNow(),
-        # cancel(), Replace and Unique must be able to tell that this message has been sent before.
-        # If ALONE remained, a claim would count the next crash as an attempt.
-        last_error=_new_error(Q(last_error__in=("", ALONE)), "replayed", F("last_error")),
     )
 
 
@@ -373,8 +382,3 @@ def leave_to_relays(rows: QuerySet[Any]) -> int:
     """Turn the messages for Debezium into pending events, for tests that run without Debezium."""
     captured = rows.filter(status=Status.PUBLISHED, kind=Kind.DEBEZIUM)
     return captured.update(kind=Kind.EVENT, status=Status.PENDING, published_at=None)
-
-
-def _new_error(condition: Q, text: str, otherwise: F | Concat) -> Case:
-    """Return an expression that is ``text`` if the row meets ``condition``, and else ``otherwise``."""
-    return Case(When(condition, then=Value(text)), default=otherwise, output_field=TextField())

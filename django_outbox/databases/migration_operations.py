@@ -1,4 +1,4 @@
-"""Migration operations for PostgreSQL features that Django's own operations do not cover.
+"""Migration operations for what Django's own operations do not cover.
 
 Migrations import this module, so do not move it.
 """
@@ -9,9 +9,10 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from django.db import router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import AddIndex, AlterModelTable
+from django.db.migrations import AddField, AddIndex, AlterModelTable
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -205,3 +206,64 @@ class AddIndexBesideWriters(AddIndex):
         # An interrupted run may have left an invalid index. If there is none, this does nothing.
         schema_editor.remove_index(partition, index, concurrently=True)
         schema_editor.add_index(partition, index, concurrently=True)
+
+
+class ReplaceIndexBesideWriters(AddIndexBesideWriters):
+    """Give the index with the same name a new definition. Queries lack the index while it is built."""
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        state.remove_index(app_label, self.model_name_lower, self.index.name)
+        super().state_forwards(app_label, state)
+
+    def database_forwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        connection: Any = schema_editor.connection
+        model = to_state.apps.get_model(app_label, self.model_name)
+        if connection.vendor != "mongodb":
+            [index] = [each for each in model._meta.indexes if each.name == self.index.name]
+            adding = AddIndexBesideWriters(self.model_name, index)
+            adding.database_forwards(app_label, schema_editor, from_state, to_state)
+        elif router.allow_migrate_model(connection.alias, model):
+            # mongodb/documents.py creates the missing indexes after the last migration.
+            collection = connection.get_collection(model._meta.db_table)
+            if self.index.name in collection.index_information():
+                collection.drop_index(self.index.name)
+
+    def database_backwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        self.database_forwards(app_label, schema_editor, from_state, to_state)
+
+    def describe(self) -> str:
+        return f"Replace index {self.index.name} on {self.model_name}"
+
+
+class AddMissingField(AddField):
+    """Add a field, unless an interrupted run has added it. MySQL and MariaDB cannot roll that back."""
+
+    def database_forwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        connection = schema_editor.connection
+        model = to_state.apps.get_model(app_label, self.model_name)
+        if not self.allow_migrate_model(connection.alias, model):
+            return
+        if not connection.features.can_rollback_ddl and not compat.collects_sql(schema_editor):
+            with connection.cursor() as cursor:
+                found = connection.introspection.get_table_description(cursor, model._meta.db_table)
+            if any(column.name == self.name for column in found):
+                return
+        super().database_forwards(app_label, schema_editor, from_state, to_state)

@@ -153,7 +153,7 @@ _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 # for other transactions' locks on unrelated rows.
 _LOCK = """
 SELECT id FROM {table} FORCE INDEX (PRIMARY)
-WHERE id IN {ids} AND status = 'pending' AND available_at <= {now} AND {free}
+WHERE id IN {ids} AND status = 'pending' AND is_paused = FALSE AND available_at <= {now} AND {free}
 FOR UPDATE SKIP LOCKED
 """
 _LEASE = f"""
@@ -188,7 +188,8 @@ _SET = "UPDATE {table} FORCE INDEX (PRIMARY) SET {changes} WHERE id IN ({ids})"
 _SET_FAILED = """
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     row_id BIGINT PATH '$[0]', delay DOUBLE PATH '$[1]', reason TEXT PATH '$[2]',
-    is_charged INT PATH '$[3]', refund INT PATH '$[4]', cause TEXT PATH '$[5]'
+    is_charged INT PATH '$[3]', refund INT PATH '$[4]', cause TEXT PATH '$[5]',
+    attempt TEXT PATH '$[6]'
 )) AS failed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 SET {changes}

@@ -268,12 +268,12 @@ DIALECT = Dialect(
     failed="""
         SELECT (value->>0)::bigint AS row_id, (value->>1)::float8 AS delay, value->>2 AS reason,
             (value->>3)::integer AS is_charged, (value->>4)::integer AS refund, value->>5 AS cause,
-            %s::uuid AS token
+            value->>6 AS attempt, %s::uuid AS token
         FROM json_array_elements(%s)
     """,
 )
 
-# Uses the partial index (available_at, id) WHERE status = 'pending'. SKIP LOCKED skips rows that
+# Uses the partial index django_outbox_due. SKIP LOCKED skips rows that
 # other transactions have locked. Only the payloads of the claimed rows are read. The ids are passed
 # to the UPDATE as an array, so that they are selected once. With a join, a plan that was made for
 # an empty table would select them again for each row.
@@ -302,8 +302,8 @@ skipped AS MATERIALIZED (
         SELECT aggregate_type, aggregate_id, available_at, id FROM {table}
         WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
             AND aggregate_id BETWEEN wanted.aggregate_id AND wanted.aggregate_id
-            AND aggregate_type = wanted.aggregate_type AND available_at <= wanted.latest
-            AND xmax <> '0' AND id <> ALL(ARRAY(SELECT id FROM due))
+            AND aggregate_type = wanted.aggregate_type AND is_paused = FALSE
+            AND available_at <= wanted.latest AND xmax <> '0' AND id <> ALL(ARRAY(SELECT id FROM due))
         ORDER BY aggregate_id, available_at
         OFFSET 0
     ) AS earlier
@@ -338,7 +338,7 @@ overtaken AS MATERIALIZED (
         SELECT available_at FROM {table}
         WHERE status = 'pending' AND attempts = 0 AND aggregate_id <> ''
             AND (aggregate_id, aggregate_type) >= (wanted.aggregate_id, wanted.aggregate_type)
-        ORDER BY aggregate_id, aggregate_type, available_at
+        ORDER BY aggregate_id, aggregate_type, is_paused, available_at
         LIMIT 1
     ) AS earliest
     WHERE earliest.available_at < %s

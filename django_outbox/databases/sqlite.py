@@ -53,7 +53,8 @@ DIALECT = Dialect(
     failed="""
         SELECT json_extract(value, '$[0]') AS row_id, json_extract(value, '$[1]') AS delay,
             json_extract(value, '$[2]') AS reason, json_extract(value, '$[3]') AS is_charged,
-            json_extract(value, '$[4]') AS refund, json_extract(value, '$[5]') AS cause, %s AS token
+            json_extract(value, '$[4]') AS refund, json_extract(value, '$[5]') AS cause,
+            json_extract(value, '$[6]') AS attempt, %s AS token
         FROM json_each(%s)
     """,
 )
@@ -68,7 +69,7 @@ ON CONFLICT (message_id) DO NOTHING
 RETURNING message_id, id, available_at, created_at
 """
 
-# Uses the partial index (available_at, id) WHERE status = 'pending'. Because this is a single
+# Uses the partial index django_outbox_due. Because this is a single
 # statement, it takes SQLite's write lock before it reads, whatever the transaction mode is.
 _CLAIM = """
 UPDATE {table} SET {changes}

@@ -1,13 +1,13 @@
 """Apply pauses to claimed deliveries, and start or release them.
 
 Workers, relays and webhook senders do this before they handle a delivery. A paused delivery is
-*parked*: its due time is moved far into the future until the pause ends.
+*parked*, which hides it from claims until the pause ends.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from time import monotonic
 from typing import Final
 
@@ -16,8 +16,8 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery, Moved
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models.paused import PauseWatch, locked_pauses
 
-#: Seconds between two searches for deliveries that are still parked although their pause is gone.
-#: Earlier releases left such rows behind.
+#: Seconds between two searches for deliveries that are still parked although their pause is gone,
+#: for example because somebody has deleted its row.
 _SEARCH_INTERVAL: Final = 60.0
 
 
@@ -57,8 +57,8 @@ class DeliveryGate:
         The deliveries of paused topics, and later ones of the same aggregates, are released.
 
         ``lane`` is the destination, task queue and priority from which they were claimed. If any
-        delivery was released, a limited number of that lane's paused deliveries get a due time in
-        the far future, so that later claims skip them during the pause.
+        delivery was released, a limited number of that lane's paused deliveries are parked,
+        so that later claims skip them during the pause.
         """
         self.has_parked = False
         if self._unreleased:
@@ -125,12 +125,12 @@ class DeliveryGate:
                 } | self._unreleased
         return len(unreleased) < len(wanted)
 
-    def catch_up(self, lanes: Collection[Lane] | None = None) -> bool:
+    def catch_up(self, *, is_brief: bool = False) -> bool:
         """Release what was given up, and restore some deliveries whose pause has ended.
 
         Call this before looking for work. Return whether any delivery was restored, in which case
-        another call may restore more. With ``lanes``, the search for deliveries whose pause is gone
-        reads one row of each of these lanes instead of the whole backlog.
+        another call may restore more. If ``is_brief``, the search for deliveries whose pause is gone
+        reads one row of each consumer instead of all parked ones.
         """
         self.release()
         paused = self._watch.paused
@@ -138,14 +138,12 @@ class DeliveryGate:
         has_newly_ended = paused.ended not in ((), self._restored_after)
         if now < self._searches_at and not has_newly_ended:
             return False
-        if paused.ended:  # Its deliveries may be in any lane.
-            lanes = None
-        moved = self._restore(lanes)
+        moved = self._restore(is_brief=is_brief and not paused.ended)
         self._restored_after = paused.ended
         self._searches_at = now + _SEARCH_INTERVAL if moved.is_complete else 0.0
         return moved.rows > 0
 
-    def _restore(self, lanes: Collection[Lane] | None) -> Moved:
+    def _restore(self, *, is_brief: bool) -> Moved:
         store = self._store
         database = store.database
 
@@ -155,9 +153,9 @@ class DeliveryGate:
                 return store.restore(paused.topics)
 
         def is_any_parked() -> bool:
-            if lanes is not None:
-                topics = (store.first_parked_topic(lane) for lane in lanes)
-                return any(topic and topic not in self._watch.paused.topics for topic in topics)
+            if is_brief:
+                topics = store.first_parked_topics()
+                return any(topic not in self._watch.paused.topics for topic in topics)
             with database.transaction() as cursor:
                 database.walk_indexes(cursor)
                 return store.parked(except_for=self._watch.paused.topics).exists()

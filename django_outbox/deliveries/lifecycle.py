@@ -57,19 +57,18 @@ from django.db.models import (
     OuterRef,
     Q,
     QuerySet,
-    TextField,
     Value,
     When,
 )
-from django.db.models.functions import Coalesce, Concat
+from django.db.models.functions import Coalesce
 
-from django_outbox.causes import OUTAGE_CAUSES, Cause
+from django_outbox.causes import CANCELLING_CAUSES, OUTAGE_CAUSES, Cause
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.parking import is_parked, shifted
+from django_outbox.databases.discards import stored_reason
+from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
-from django_outbox.deliveries.recovery.marks import remove_notes
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
@@ -78,6 +77,7 @@ from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
+from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.models.paused import is_movable, lock_matching, locked_ids, locked_pauses
 
 # The states.
@@ -89,7 +89,7 @@ _FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
 _NEVER_STARTED: Final = _OPEN & Q(started_at=None)
 _NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
 _TO_STOP: Final = Q(stop_requested_at__isnull=False)
-_MOVABLE: Final = Q(_FREE, ~is_parked(), status=DeliveryStatus.PENDING)
+_MOVABLE: Final = Q(_FREE, is_paused=False, status=DeliveryStatus.PENDING)
 _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
 #: A filter for the deliveries that are postponed because a worker did not know their task.
 WAITS_FOR_CODE: Final = Q(
@@ -132,14 +132,14 @@ class State(StrEnum):
             case State.BLOCKED:
                 return Q(_FREE, status=DeliveryStatus.BLOCKED)
             case State.PAUSED:
-                return pending & is_parked()
+                return Q(pending, is_paused=True)
             case State.DUE:
-                return pending & Q(available_at__lte=DatabaseNow())
+                return pending & IS_DUE
             case State.CLAIMED | State.STARTED:
                 return Q(_OPEN, _LEASED, is_running=self is State.STARTED)
             case State.RETRYING | State.POSTPONED:
                 reason = _WILL_BE_RETRIED if self is State.RETRYING else ~_WILL_BE_RETRIED
-                return Q(pending, ~is_parked(), reason, available_at__gt=DatabaseNow())
+                return Q(pending, IS_DUE_LATER, reason)
             case _:
                 return Q(status=self.value)
 
@@ -218,6 +218,8 @@ class ClaimedDelivery:
     was_limited: bool = False
     """Whether an earlier claim has stored limits for its consumer."""
     requeues: int = 0
+    is_revoked: bool = False
+    """Whether the application had revoked the call before this claim, and since its last requeue."""
     queue: str = ""
     niceness: int = 0
     may_have_run: bool = False
@@ -292,7 +294,7 @@ UPDATE {table} {primary} SET is_running = TRUE, attempts = coalesce(%s, attempts
 _START_HELD: Final = START + "WHERE {ids} AND lease_token = %s"
 _SETTLED: Final = """
 is_running = FALSE, was_interrupted = FALSE, may_unblock = (ordering_key IS NOT NULL),
-lease_token = NULL, lease_expires_at = NULL
+is_paused = FALSE, lease_token = NULL, lease_expires_at = NULL
 WHERE {ids} AND lease_token = %s
 """
 FINISH: Final = f"""
@@ -305,13 +307,13 @@ started_at = CASE WHEN %s THEN started_at END, last_attempted_at = CASE WHEN %s 
 """
 _RETRY: Final = f"""
 UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s, last_error = %s, last_cause = %s,
-    available_at = {{later}},
+    available_at = {{later}}, overdue_attempt = NULL,
     unroutable_since = CASE WHEN %s THEN coalesce(unroutable_since, {{now}}) WHEN %s THEN unroutable_since END,
     {_SETTLED}
 """
 _END: Final = f"""
 UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s, last_error = %s, last_cause = %s,
-    status = %s, finished_at = {{now}}, {_SETTLED}
+    status = %s, finished_at = {{now}}, overdue_attempt = NULL, {_SETTLED}
 """
 _RELEASE: Final = f"""
 UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s,
@@ -321,10 +323,10 @@ WHERE {{ids}} AND lease_token = %s
 _EXTEND: Final = (
     "UPDATE {table} {primary} SET lease_expires_at = {later} WHERE {ids} AND lease_token = %s"
 )
-_NOTE: Final = (
-    "UPDATE {table} {primary} SET last_error = %s, last_cause = %s WHERE {ids} AND lease_token = %s"
-)
-_OVERDUE: Final = "the handler ran for longer than CONSUMER_TIMEOUT, attempt {}"
+_NOTE_OVERDUE: Final = """
+UPDATE {table} {primary} SET overdue_attempt = %s, last_error = %s, last_cause = %s
+WHERE {ids} AND lease_token = %s
+"""
 _HELD: Final = "SELECT id FROM {table} {primary} WHERE {ids} AND lease_token = %s"
 _LOCK_HELD: Final = _HELD + " {for_update}"
 _LOCK_HELD_IF_FREE: Final = _HELD + " {skip_locked}"
@@ -367,9 +369,11 @@ _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {o
 _UNCLAIMED: Final = {"lease_token": None, "lease_expires_at": None, "is_running": False}
 _TAKEN_AWAY: Final[dict[str, Any]] = {
     **_UNCLAIMED,
+    "is_paused": False,
     "may_unblock": Case(When(ordering_key=None, then=False), default=True),
 }
-_ENDED: Final = {**_TAKEN_AWAY, "was_interrupted": False, "finished_at": DatabaseNow()}
+_CLEARED: Final = {"was_interrupted": False, "overdue_attempt": None, "discard_reason": None}
+_ENDED: Final = {**_TAKEN_AWAY, **_CLEARED, "finished_at": DatabaseNow()}
 _DUE_NOW: Final = {
     **_TAKEN_AWAY,
     "available_at": DatabaseNow(),
@@ -382,7 +386,7 @@ _RESUMED: Final = {
         When(ordering_key=None, then=Value(DeliveryStatus.PENDING.value)),
         default=Value(DeliveryStatus.BLOCKED.value),
     ),
-    "was_interrupted": False,
+    **_CLEARED,
     "finished_at": None,
     "stop_requested_at": None,
     "outage_failure": None,
@@ -606,7 +610,6 @@ class Lifecycle(DeliveryTable):
         later = self._later_deliveries(cursor, requeued)
         # Neither a resumed pause nor the end of an outage would make a blocked delivery due.
         due = Case(
-            When(is_parked(), then=shifted(self.database.alias, parks=False)),
             When(last_cause=Cause.SERVICE_DOWN.value, then=DatabaseNow()),
             default=F("available_at"),
         )
@@ -615,7 +618,9 @@ class Lifecycle(DeliveryTable):
             for pk in idle.values_list("id", flat=True):
                 del later[pk]
             idle.filter(is_running=True).update(was_interrupted=True)
-            idle.update(**_UNCLAIMED, status=DeliveryStatus.BLOCKED, available_at=due)
+            idle.update(
+                **_UNCLAIMED, status=DeliveryStatus.BLOCKED, available_at=due, is_paused=False
+            )
         last_busy = {key: pk for pk, key in sorted(later.items())}
         return {pk for pk, key in requeued.items() if pk < last_busy.get(key, 0)}
 
@@ -934,14 +939,15 @@ class Lifecycle(DeliveryTable):
 
     def note_overdue(self, delivery: ClaimedDelivery) -> None:
         """Store why the lease of a running delivery is about to end, so that nobody suspects a crash."""
-        reason = _OVERDUE.format(delivery.failures + 1)
-        self._change_unlocked(_NOTE, [delivery], reason, Cause.TIMED_OUT.value)
+        attempt = delivery.failures + 1
+        reason = f"the handler ran for longer than CONSUMER_TIMEOUT, attempt {attempt}"
+        self._change_unlocked(_NOTE_OVERDUE, [delivery], attempt, reason, Cause.TIMED_OUT.value)
 
     def overdue(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
         """Return the ids of the deliveries for whose last attempt ``note_overdue()`` was called."""
-        notes = {delivery.id: _OVERDUE.format(delivery.failures) for delivery in deliveries}
-        errors = self._rows.filter(pk__in=ids_of(deliveries)).values_list("pk", "last_error")
-        return {pk for pk, error in errors if error == notes[pk]}
+        last = {delivery.id: delivery.failures for delivery in deliveries}
+        noted = self._rows.filter(pk__in=last).values_list("pk", "overdue_attempt")
+        return {pk for pk, attempt in noted if attempt == last[pk]}
 
     def still_leased(
         self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False
@@ -982,8 +988,8 @@ class Lifecycle(DeliveryTable):
 
         return self.database.retrying(change)
 
-    # Pauses. A paused delivery is *parked*: its due time is moved far into the future, so that
-    # claims do not read it. Later deliveries of its aggregate are blocked by it anyway.
+    # Pauses. A paused delivery is *parked*: it has ``is_paused`` set, so that claims do not
+    # read it. Later deliveries of its aggregate are blocked by it anyway.
 
     def park(self, lane: Q) -> int:
         """Park due deliveries of paused topics, and return their number.
@@ -999,35 +1005,35 @@ class Lifecycle(DeliveryTable):
                 database.walk_indexes(cursor)
                 first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
                 ids = [pk for pk, topic in first if topic in paused.topics]
-                return self._shift(ids, parks=True)
+                return self._set_parked(ids, parks=True)
 
         return database.retrying(park)
 
     def parked(self, *, except_for: TopicSelection) -> QuerySet[Delivery]:
         """Return the parked deliveries, without those whose topic is in ``except_for``."""
-        rows = self._rows.filter(is_parked(), status=DeliveryStatus.PENDING)
+        rows = self._rows.filter(is_paused=True, status=DeliveryStatus.PENDING)
         for pattern, _ in except_for.rules:
             rows = rows.exclude(topic__regex=pattern_regex(pattern))
-        return rows.order_by("destination_id", "queue", "niceness", "available_at")
+        return rows.order_by("destination_id", *LANE_ORDER)
 
     def restore(self, paused: TopicSelection) -> Moved:
-        """Give up to 1,000 parked deliveries their due time back, unless their topic is in ``paused``.
+        """Let claims find up to 1,000 parked deliveries again, unless their topic is in ``paused``.
 
         The caller's transaction must have locked the pauses.
         """
         ids = list(self.parked(except_for=paused).values_list("id", flat=True)[:ROWS_PER_STATEMENT])
-        rows = self._shift(ids, parks=False)
+        rows = self._set_parked(ids, parks=False)
         if rows:
             self.wake(ids)
         is_complete = rows == len(ids) and len(ids) < ROWS_PER_STATEMENT
         return Moved(rows, is_complete)
 
-    def _shift(self, ids: Collection[int], *, parks: bool) -> int:
+    def _set_parked(self, ids: Collection[int], *, parks: bool) -> int:
         if not ids:
             return 0
         rows = lock_matching(self._rows, ids, is_movable(parks=parks))
         # The time of a pause does not count towards UNROUTABLE_TIMEOUT.
-        return rows.update(available_at=shifted(rows.db, parks=parks), unroutable_since=None)
+        return rows.update(is_paused=parks, unroutable_since=None)
 
     # Limits.
 
@@ -1139,19 +1145,13 @@ class Lifecycle(DeliveryTable):
 
         An interrupted call stays so, because only the task's options say whether it may run again.
         """
-        # overdue() needs the error of an interrupted call.
-        error = Case(
-            When(was_interrupted=True, then="last_error"),
-            default=Value(reason),
-            output_field=TextField(),
-        )
         postponed = self.update_unlocked(
             deliveries,
             Q(State.DUE.condition, is_running=False),
             **_UNCLAIMED,
             available_at=DatabaseNow() + delay,
             offered_at=None,
-            last_error=error,
+            last_error=reason,
             last_cause=Cause.UNHANDLED.value,
             unroutable_since=Coalesce("unroutable_since", DatabaseNow()),
         )
@@ -1171,14 +1171,18 @@ class Lifecycle(DeliveryTable):
 
     # What applications do.
 
-    def cancel(self, message_id: UUID, reason: str, *, is_ordered: bool = False) -> int:
+    def cancel(
+        self, message_id: UUID, reason: str, cause: Cause, *, is_ordered: bool = False
+    ) -> int:
         """Discard the message's deliveries that have never started, and return their number.
 
-        This includes claimed and discarded deliveries. ``reason`` is stored in ``last_error``.
+        This includes claimed and discarded deliveries. ``reason`` and ``cause`` become their last error.
         If the message ``is_ordered``, the next ones of its aggregate are unblocked after the commit.
         """
         rows = self._rows.filter(~State.DEAD.condition, started_at=None, message_id=message_id)
-        count = rows.update(**_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason)
+        count = rows.update(
+            **_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason, last_cause=cause.value
+        )
 
         def unblock() -> None:
             with suppress(DatabaseError):  # A loop's next full survey does it instead.
@@ -1194,7 +1198,9 @@ class Lifecycle(DeliveryTable):
         A loop that has claimed it loses its lease, and with it the message from before the revoke.
         """
         self._update(deliveries, _NOT_RUNNING & ~State.DUE.condition, _DUE_NOW)
-        discarded = State.DISCARDED.condition & ~Q(last_cause=Cause.EXPIRED)
+        discarded = State.DISCARDED.condition & ~Q(
+            last_cause__in=(Cause.EXPIRED, *CANCELLING_CAUSES)
+        )
         self._update(deliveries, discarded, {"last_cause": Cause.STOPPED.value})
 
     # What operators do.
@@ -1215,9 +1221,8 @@ class Lifecycle(DeliveryTable):
         not count as requeued, which would end its call's expiry. The others are requeued.
         """
         discarded = may(Verb.RESTORE, Delivery)
-        # A pause or an outage may have ended meanwhile.
-        is_held = is_parked() | Q(last_cause=Cause.SERVICE_DOWN.value)
-        is_later = Q(~is_held, available_at__gt=DatabaseNow())
+        # An outage may have ended meanwhile.
+        is_later = IS_DUE_LATER & ~Q(last_cause=Cause.SERVICE_DOWN.value)
         due = Case(When(is_later, then="available_at"), default=DatabaseNow())
         values = {**_RESUMED, "available_at": due}
         number = self._update(deliveries, discarded & ~WAS_WAITING, _REQUEUED, reopens=True)
@@ -1250,10 +1255,11 @@ class Lifecycle(DeliveryTable):
         """Count new deliveries that replay calls as requeued, so that the calls do not expire."""
         deliveries.update(requeues=1, requeued_at=DatabaseNow(), offered_at=None)
 
-    def discard_replays(self, deliveries: QuerySet[Delivery], note: str) -> int:
+    def discard_replays(self, deliveries: QuerySet[Delivery], reason: str) -> int:
         """Mark the deliveries that ``discard()`` would change as done, if they had succeeded before."""
         values = {**_ENDED, "status": DeliveryStatus.DONE, "finished_at": F("succeeded_at")}
-        values |= {"last_attempted_at": None, "last_error": note, "last_cause": ""}
+        values |= {"last_attempted_at": None, "last_error": "", "last_cause": ""}
+        values["discard_reason"] = stored_reason(reason)
         return self._update(deliveries, is_discardable() & ~Q(succeeded_at=None), values)
 
     def finish_replayed(self, deliveries: QuerySet[Delivery]) -> int:
@@ -1283,11 +1289,10 @@ class Lifecycle(DeliveryTable):
                 held.filter(pk=pk).update(held_until=None, not_before=DatabaseNow())
         return self._update(deliveries, is_waiting_for_retry(), _DUE_NOW)
 
-    def discard(self, deliveries: QuerySet[Delivery], note: str = "") -> int:
+    def discard(self, deliveries: QuerySet[Delivery], reason: str = "") -> int:
         """Discard dead deliveries, and unfinished ones that are not running.
 
-        ``note`` is added to ``last_error`` on a line of its own, so it must not contain personal
-        data.
+        ``reason`` is stored in plaintext, so it must not contain personal data.
         """
         is_revoked = in_stage(Delivery, Stage.REVOKED, Stage.WITHDRAWN)
         # No loop has recorded this crash yet, and whoever restores the delivery must know of it.
@@ -1299,12 +1304,7 @@ class Lifecycle(DeliveryTable):
         )
         # The cause comes first, because MySQL lets later assignments see earlier ones.
         values = {"last_cause": cause, **_ENDED, "status": DeliveryStatus.DISCARDED}
-        if note:
-            values["last_error"] = Case(
-                When(last_error="", then=Value(note)),
-                default=Concat("last_error", Value(f"\n{note}"), output_field=TextField()),
-                output_field=TextField(),
-            )
+        values["discard_reason"] = stored_reason(reason)
         return self._update(deliveries, is_discardable(), values)
 
     def request_stop(self, deliveries: QuerySet[Delivery]) -> int:
@@ -1392,7 +1392,6 @@ class Lifecycle(DeliveryTable):
                 return chunk.filter(applies).update(**values)
             # In one transaction, so that no later delivery is claimed before the next ``unblock()``.
             with self._transaction() as cursor:
-                remove_notes(chunk.filter(applies))
                 number = chunk.filter(applies).update(**values)
                 rows: Any = chunk.values_list("id", "destination_id", "ordering_key", "status")
                 self._make_way(cursor, _blocked_among(rows))

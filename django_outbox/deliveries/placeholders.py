@@ -19,7 +19,6 @@ from django.db.models import Q, QuerySet
 from django_outbox.causes import Cause
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.fan_out import new_deliveries, ordering_key_of
-from django_outbox.deliveries.recovery.marks import note_for
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
@@ -138,7 +137,7 @@ def discard(alias: str, letters: Iterable[Letter], reason: str = "") -> None:
         with store.timed_transaction():
             store.insert(rows)
             store.mark_dead(own, _REASON.format(letter.id, letter.queue), Cause.NOT_STORED)
-            store.discard(own, note_for(reason))
+            store.discard(own, reason)
         store.unblock_after(own)
 
     for letter in letters:

@@ -2,8 +2,8 @@
 
 A *lane* is the set of pending deliveries that have the same destination, task queue and priority. A
 worker first lists the lanes, which reads one index entry for each, and then claims from one of
-them. Neither step reads deliveries that are blocked, are waiting for a retry or belong to another
-lane.
+them. Neither step reads deliveries that are blocked or parked, are waiting for a retry or belong to
+another lane.
 """
 
 from __future__ import annotations
@@ -23,15 +23,26 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease, claimed_rows
 from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, as_parameter
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
-from django_outbox.databases.parking import PARKED_FROM, PARKED_UNTIL
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle, Place
-from django_outbox.deliveries.table import FREE
+from django_outbox.deliveries.table import FREE, UNPAUSED
 from django_outbox.messages import Message
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import as_stored
-from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind, subscribes
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.messages.routing import (
+    DURABLE_CONSUMER,
+    NO_TOPIC,
+    TASK_CONSUMERS,
+    Kind,
+    subscribes,
+)
+from django_outbox.models import (
+    Delivery,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+    OutboxMessage,
+)
 
 #: The destination id, the task queue and the niceness of a lane.
 type LaneKey = tuple[int, str, int]
@@ -110,7 +121,8 @@ anchor.stop_requested_at IS NOT NULL,
 (SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now},
 (SELECT max_rate <> '' OR max_concurrency IS NOT NULL FROM {quotas}
     WHERE destination_id = anchor.destination_id AND lane_offset = 0),
-anchor.requeues, anchor.queue, anchor.niceness
+anchor.requeues, coalesce(anchor.requeued_at < message.revoked_at, message.revoked_at IS NOT NULL),
+anchor.queue, anchor.niceness
 """
 _PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
@@ -123,7 +135,7 @@ FROM {destinations} AS destination WHERE kind = %s
 _FIRST_OF_LANE: Final = f"""
 SELECT lane.*, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")} FROM (
     SELECT destination_id, queue, niceness, {{until_available}} AS due_in FROM {{table}} {{due_index}}
-    WHERE status = 'pending' AND destination_id = %s AND {{after}} AND {FREE}
+    WHERE {UNPAUSED} AND destination_id = %s AND {{after}} AND {FREE}
     ORDER BY {{lane_order}} LIMIT 1
 ) AS lane
 """
@@ -131,7 +143,7 @@ _FIRST_FROM: Final = f"""
 SELECT %s, due_in, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")}, due_since FROM (
     SELECT destination_id, niceness, {{until_available}} AS due_in, {{due_since}} AS due_since
     FROM {{table}} {{due_index}}
-    WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s AND {{since}} {{wanted}}
+    WHERE {UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND {{since}} {{wanted}}
     ORDER BY available_at LIMIT 1
 ) AS lane
 WHERE %s IN ('', (SELECT name FROM {{destinations}} WHERE id = lane.destination_id))
@@ -141,7 +153,7 @@ DUE: Final = f"""
 SELECT id, size, is_running OR was_interrupted AS is_suspect,
     started_at IS NULL AND stop_requested_at IS NULL AS is_new
 FROM {{table}} {{due_index}}
-WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
+WHERE {UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s
     AND (%s OR NOT is_running) AND {{since}} available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
 """
@@ -198,11 +210,12 @@ IS_NEW_CALL: Final = (
 OFFERED_CALL: Final = f"""
 SELECT id, {IS_NEW_CALL} AND {NOTHING_PAUSED} AS may_start,
     destination_id = {CALLS} AND status = 'pending'
-        AND (lease_token = %s OR available_at <= {{now}} AND {FREE} AND NOT is_running) AS is_free
+        AND (lease_token = %s OR is_paused = FALSE AND available_at <= {{now}}
+            AND {FREE} AND NOT is_running) AS is_free
 FROM {{table}} WHERE message_id = %s {{skip_locked}}
 """
-_IN_LANE: Final = """
-status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s AND available_at BETWEEN %s AND %s
+_IN_LANE: Final = f"""
+{UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND available_at BETWEEN %s AND %s
 """
 # These two read the front of a lane. Their ``wanted`` must be true for nearly all of a backlog, or they read it all.
 _FRONT: Final = f"""
@@ -213,14 +226,14 @@ SELECT {{columns}} FROM {{table}} {{offer_index}}
 WHERE {_IN_LANE} AND offered_at IS NULL AND {{is_call}} AND {{wanted}}
 ORDER BY {{offer_order}} LIMIT %s
 """
-_LANES_FROM: Final = """
-SELECT queue, topic, id FROM {table} {due_index}
-WHERE status = 'pending' AND destination_id = %s AND {queues} ORDER BY {lane_order} LIMIT %s
+_LANES_FROM: Final = f"""
+SELECT queue, topic, id FROM {{table}} {{due_index}}
+WHERE {UNPAUSED} AND destination_id = %s AND {{queues}} ORDER BY {{lane_order}} LIMIT %s
 """
 # With an expression in ORDER BY, no database follows the primary key through all other deliveries.
-_IDS_IN_QUEUES: Final = """
-SELECT id FROM {table} {due_index}
-WHERE status = 'pending' AND destination_id = %s AND queue IN ({queues}) ORDER BY id + 0 LIMIT %s
+_IDS_IN_QUEUES: Final = f"""
+SELECT id FROM {{table}} {{due_index}}
+WHERE {UNPAUSED} AND destination_id = %s AND queue IN ({{queues}}) ORDER BY id + 0 LIMIT %s
 """
 #: The number of calls at the front of a lane that a search inspects.
 FRONT_CALLS: Final = 400
@@ -317,8 +330,8 @@ class DeliveryStore(Lifecycle):
             return [pk for (pk,) in cursor.fetchall()]
 
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
-        """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
-        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING)
+        """Return the lane's pending, unparked deliveries from its ``due_since`` on, in their order."""
+        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING, is_paused=False)
         if lane.due_since:
             since = as_parameter(_start_of(lane), self.database.connection)
             rows = rows.filter(available_at__gte=since)
@@ -372,13 +385,16 @@ class DeliveryStore(Lifecycle):
         # Calls start in any order, and their claim clears ``offered_at``. Release 0.6 claims them like events.
         return among(_UNOFFERED_FRONT, ROWS_PER_STATEMENT) | among(_FRONT, FRONT_CALLS)
 
-    def first_parked_topic(self, lane: Lane) -> str | None:
-        """Return the topic of the lane's first parked delivery, or None if it has none."""
-        parked = lane._replace(due_since=as_microseconds(PARKED_FROM))
-        found = self._read_lane(
-            self._sql(_FRONT, columns="topic", wanted="TRUE"), parked, PARKED_UNTIL, 1
+    def first_parked_topics(self) -> set[str]:
+        """Return the topic of the first parked delivery of each consumer that has any."""
+        parked = self.parked(except_for=NO_TOPIC).filter(destination_id=OuterRef("pk"))
+        consumers = Destination.objects.using(self.database.alias).filter(
+            kind=DestinationKind.CONSUMER
         )
-        return found[0][0] if found else None
+        with self._transaction():
+            return set(consumers.values_list(Subquery(parked.values("topic")[:1]), flat=True)) - {
+                None
+            }
 
     def _read_lane(self, sql: str, lane: Lane, until: datetime, *params: Any) -> list[Any]:
         """Run a query whose first parameters are those of ``_IN_LANE``."""
@@ -676,6 +692,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             may_be_held,
             was_limited,
             requeues,
+            is_revoked,
             queue,
             niceness,
             *message_columns,
@@ -700,6 +717,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             may_be_held=bool(may_be_held),
             was_limited=bool(was_limited),
             requeues=requeues or 0,
+            is_revoked=bool(is_revoked),
             queue=queue,
             niceness=niceness,
         )
@@ -713,9 +731,9 @@ def delivered_message(columns: Sequence[Any], *, attempt: int) -> Message | None
         return None
     shared = len(MESSAGE_COLUMNS)
     # This has the form of ``CLAIMED_COLUMNS``. Of its first seven columns, only the attempt is needed.
-    row = (0, attempt, 0, None, "", None, 0, *columns[:shared])
+    row = (0, attempt, 0, None, None, None, 0, *columns[:shared])
     [claimed] = claimed_rows([row])
-    return as_stored(claimed.message, *columns[shared:])
+    return as_stored(claimed.message, *columns[shared:-1])
 
 
 def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:

@@ -55,7 +55,9 @@ class Statement(NamedTuple):
 
 
 #: The columns of its message that the claim of a delivery returns.
-DELIVERED_COLUMNS: Final = (*MESSAGE_COLUMNS, *RECEIVED_COLUMNS)
+DELIVERED_COLUMNS: Final = (*MESSAGE_COLUMNS, *RECEIVED_COLUMNS, "revoked_at")
+#: The SQL condition for the deliveries of the lanes. With a destination, it selects a range of their index.
+UNPAUSED: Final = "status = 'pending' AND is_paused = FALSE"
 #: The SQL condition for a delivery that no process has leased.
 FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 #: A subquery for the id of the first delivery that meets ``condition``, among those with the same

@@ -60,7 +60,7 @@ from django_outbox.deliveries.store import (
     delivered_message,
     quota_of,
 )
-from django_outbox.deliveries.table import DELIVERED_COLUMNS, FREE, NewDelivery, Statement
+from django_outbox.deliveries.table import DELIVERED_COLUMNS, FREE, UNPAUSED, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import DURABLE_TASKS
 
@@ -225,7 +225,7 @@ def _first_of_lane(after: str) -> str:
     """Return a subquery for the first free delivery of the first lane that meets ``after``."""
     return f"""LATERAL (
     SELECT queue, niceness, available_at FROM {{table}}
-    WHERE status = 'pending' AND destination_id = previous.id AND {FREE} AND {after}
+    WHERE {UNPAUSED} AND destination_id = previous.id AND {FREE} AND {after}
     ORDER BY queue, niceness, available_at LIMIT 1
 ) AS first"""
 
@@ -257,7 +257,7 @@ SELECT date_part('epoch', greatest(available_at, {_NOT_BEFORE}) - {{now}}), {MIC
     {MICROSECONDS.format("{now}")}, number
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL (
     SELECT available_at FROM {{table}}
-    WHERE status = 'pending' AND destination_id = (value->>0)::bigint AND queue = value->>1
+    WHERE {UNPAUSED} AND destination_id = (value->>0)::bigint AND queue = value->>1
         AND niceness = (value->>2)::smallint AND available_at >= {_FROM_MICROSECONDS.format("(value->>3)")}
         AND {{wanted}}
         AND value->>4 IN ('', (SELECT name FROM {{destinations}} WHERE id = (value->>0)::bigint))
@@ -312,9 +312,7 @@ WITH offered AS MATERIALIZED ({OFFERED_CALL}), taken AS MATERIALIZED (
 )
 SELECT *, current_setting('django_outbox.published') FROM ({_READ_CLAIMED}) AS claimed
 """
-_IS_DUE_AND_UNCLAIMED: Final = (
-    "status || '' = 'pending' AND available_at <= {now} AND lease_token IS NULL"
-)
+_IS_DUE_AND_UNCLAIMED: Final = "status || '' = 'pending' AND available_at <= {now} AND lease_token IS NULL AND is_paused IS FALSE"
 _STARTED: Final = "id, destination_id, ordering_key, blocks_when_dead, queue, niceness"
 # This does the work of the two statements above for a due call to which nothing has happened yet. It is
 # faster because it is smaller: PostgreSQL takes longer to set up the parts of these plans than to run them.
@@ -814,6 +812,7 @@ def _first_start(row: Sequence[Any], token: UUID) -> ClaimedDelivery:
         unroutable_for=None,
         has_successor=False,  # It is not looked up, because a call is claimed alone.
         message=delivered_message(message, attempt=1),
+        is_revoked=message[-1] is not None,
         is_started=True,
         queue=queue,
         niceness=niceness,

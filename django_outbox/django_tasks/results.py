@@ -72,7 +72,7 @@ def _find_result(message_id: UUID, result_id: str, framework: Framework) -> Task
     run = run or first_run(delivery, message_id)
     errors = run.errors if run else []
     has_own_errors = run is not None and run.status != RUNNING
-    reason = (delivery and delivery.last_error) or message.last_error
+    reason = (delivery and delivery.error_and_reason) or message.error_and_reason
     if status == FAILED and reason and not has_own_errors:
         errors = [*errors, error_entry(reason)]
     return build_result(

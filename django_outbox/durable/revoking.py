@@ -27,8 +27,8 @@ from django_outbox.brokers.celery.log import logger
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.recovery.marks import REVOKE_LIFTED, REVOKED
 from django_outbox.deliveries.recovery.rules import Verb, may
+from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.calls.side_connection import cannot_connect, on_side_connection
 from django_outbox.durable.calls.writing import (
@@ -42,7 +42,7 @@ from django_outbox.exceptions import MessageInProgress
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
-from django_outbox.producer.withdrawing import withdraw
+from django_outbox.producer import withdrawing
 
 #: The argument of Celery's command ``revoke`` that has the database's time, as a Unix time.
 _REVOKED_AT: Final = "outbox_revoked_at"
@@ -116,7 +116,7 @@ def _revoke(
     deliveries = Delivery.objects.using(database.alias)
     with database.reading_by_index():
         calls = stored_calls(database.alias).filter(correlation_id__in=task_ids)
-        rows = list(calls.values_list("message_id", "correlation_id", f"payload__{REVOKED}"))
+        rows = list(calls.values_list("message_id", "correlation_id", "revoked_at"))
         named = Q(message_id__in={each[0] for each in rows})
         # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
         found = {
@@ -156,7 +156,7 @@ def revoke_call(database: Database, message_id: UUID, revoked_at: datetime | Non
     """Withdraw one call in the open transaction, and return whether the revoke applies to it."""
     __traceback_hide__ = True
     if message := _lock(database, message_id, revoked_at):
-        withdraw(database, message, REVOKED)
+        withdrawing.revoke(database, message)
     return message is not None
 
 

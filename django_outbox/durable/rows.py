@@ -19,7 +19,7 @@ from django_outbox.durable.calls.storing import call_text, encrypted_call
 from django_outbox.durable.run import NextCall
 from django_outbox.durable.steps import REVOKED_STEPS
 from django_outbox.encryption.jwe import is_wrapper
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.producer.packed import refuse_unstorable
 
 #: The field of the payload with the delivery's number of attempts at the last ``self.retry()``.
@@ -36,8 +36,15 @@ class CallRow:
     def __init__(self, database: Database, message_id: UUID) -> None:
         self._rows = OutboxMessage.objects.using(database.alias).filter(message_id=message_id)
         self._database, self._id = database, message_id
-        locked = self._rows.select_for_update().values_list("topic", "payload")
-        self._topic, self.payload = locked[0]
+        locked = self._rows.select_for_update().values_list("topic", "payload", "revoked_at")
+        self._topic, self.payload, self._revoked_at = locked[0]
+
+    def is_revoked(self) -> bool:
+        """Return whether the application has revoked the call since it was last requeued."""
+        if self._revoked_at is None:
+            return False
+        deliveries = Delivery.objects.using(self._database.alias).filter(message_id=self._id)
+        return not deliveries.filter(requeued_at__gte=self._revoked_at).exists()
 
     def replace(self, retry: NextCall, attempts: int) -> None:
         """Store the message of a retry, which the attempt with this number has asked for."""

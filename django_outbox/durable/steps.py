@@ -19,7 +19,6 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 
 from django_outbox.databases.features import has_jsonb
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries.recovery.marks import REVOKED
 from django_outbox.deliveries.recovery.stages import HAS_REVOKE, Stage, in_stage
 from django_outbox.messages.routing import DURABLE_TASKS, Kind
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
@@ -68,7 +67,7 @@ def leads_to_chord(body: Any) -> bool:
     return bool(canvas.get("chord")) or any(task == "celery.chord" for task, _ in steps_in(canvas))
 
 
-def fields_for(task: str, task_id: str, body: Any, revoked: Collection[str]) -> dict[str, Any]:
+def fields_for(task: str, body: Any, revoked: Collection[str]) -> dict[str, Any]:
     """Return what a new call's payload says of steps. Its maker knows that these ids are ``revoked``."""
     __traceback_hide__ = True
     steps = list(steps_in(canvas_in(body), _ALL))
@@ -78,7 +77,6 @@ def fields_for(task: str, task_id: str, body: Any, revoked: Collection[str]) -> 
     fields = {
         LATER_STEPS: later,
         REVOKED_STEPS: [each for each in later if each in revoked],
-        REVOKED: int(task_id in revoked),
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -194,9 +194,10 @@ def _row_of(outgoing: Outgoing, call: Captured, queue: str, *, is_sequel: bool) 
     fields |= broker_options.apply(call, queue, outgoing.producer.connection)
     fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
     revoked = run.revoked_steps if run else ()
-    fields |= steps.fields_for(call.task, str(call.details["id"]), outgoing.message.body, revoked)
+    fields |= steps.fields_for(call.task, outgoing.message.body, revoked)
     keyed = outgoing.options.get(KEY_OPTION)
-    return new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=_is_encrypted())
+    new = new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=_is_encrypted())
+    return replace(new, is_revoked=True) if str(call.details["id"]) in revoked else new
 
 
 def _is_encrypted() -> bool:

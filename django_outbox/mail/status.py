@@ -32,7 +32,9 @@ def with_refusing_mailers(stats: Stats, alias: str) -> Stats:
         mails = OutboxMessage.objects.using(alias).filter(topic=route.publisher)
         # A postponed mail is due again soon. That range of the index excludes most of a backlog of events.
         postponed = mails.pending().filter(
-            available_at__gt=now - age, available_at__lte=now + settings.breaker_cap
+            is_paused=False,
+            available_at__gt=now - age,
+            available_at__lte=now + settings.breaker_cap,
         )
         refused = postponed.filter(last_cause=Cause.MAIL_ACCOUNT.value, created_at__lt=now - age)
         error = refused.order_by("-available_at").values_list("last_error", flat=True).first()

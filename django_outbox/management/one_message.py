@@ -96,7 +96,7 @@ def _as_json(row: OutboxMessage, alias: str) -> dict[str, Any]:
         "source": row.source,
         "created_at": _time(row.created_at),
         "outbox_state": str(Progress.RECEIVED if row.kind == Kind.RECEIVED else state_of(row)),
-        "error": row.last_error,
+        "error": row.error_and_reason,
         "outages": [f"{it.summary} {it.details}".strip() for it in outages_of(row, story, alias)],
         "receivers": [_receiver_as_json(each) for each in story.receivers],
         "has_more_receivers": story.is_cut,

@@ -8,8 +8,15 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField, UnicodeTextField
+from django_outbox.databases.columns import (
+    ExactCharField,
+    IndexedBooleanField,
+    OptionalTextField,
+    UnicodeTextField,
+)
+from django_outbox.databases.discards import with_reason
 from django_outbox.databases.indexes import VendorIndex
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.messages.routing import DURABLE_TASKS, TASK_CONSUMERS
 from django_outbox.models.features import DATABASE_FEATURES
 
@@ -90,10 +97,10 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
     def due(self) -> DeliveryQuerySet:
         """Return the pending deliveries whose due time has come and that have no active lease.
 
-        Pauses and the destination's ``not_before`` time are not checked.
+        Parked deliveries are left out, but new pauses and the destination's ``not_before`` are not checked.
         """
         pending = self.filter(status=DeliveryStatus.PENDING)
-        return pending.not_leased().filter(available_at__lte=DatabaseNow())
+        return pending.not_leased().filter(IS_DUE)
 
     def running(self) -> DeliveryQuerySet:
         """Return the deliveries whose handler has started and whose lease is live."""
@@ -114,6 +121,10 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
     def discarded(self) -> DeliveryQuerySet:
         """Return the deliveries that were discarded or cancelled."""
         return self.filter(status=DeliveryStatus.DISCARDED)
+
+
+#: The order of one destination's pending deliveries in their index.
+LANE_ORDER = ("is_paused", "queue", "niceness", "available_at", "id")
 
 
 class Delivery(models.Model):
@@ -144,13 +155,19 @@ class Delivery(models.Model):
         db_default=DeliveryStatus.PENDING,
     )
     available_at = models.DateTimeField(_("due at"), db_default=DatabaseNow())
+    # Set while a pause of its topic holds back the pending delivery.
+    is_paused = IndexedBooleanField(_("paused"), default=False, db_default=False, editable=False)
     # An attempt is counted when its handler starts, not when the delivery is claimed.
     attempts = models.PositiveSmallIntegerField(_("attempts"), default=0, db_default=0)
+    # It is only for people. Programs decide by last_cause.
     last_error = UnicodeTextField(_("last error"), blank=True, default="", db_default="")
     # A value of causes.Cause.
     last_cause = models.CharField(
         _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
     )
+
+    # What the operator has typed. It is also set if only a replay was discarded.
+    discard_reason = OptionalTextField(_("discard reason"), blank=True, editable=False, null=True)
 
     # A hash of the aggregate, or NULL if the delivery is unordered.
     ordering_key = models.BigIntegerField(_("ordering key"), null=True, blank=True)
@@ -167,6 +184,8 @@ class Delivery(models.Model):
     is_running = models.BooleanField(_("running"), default=False, db_default=False)
     # The last attempt has no result, because its worker died or lost the lease.
     was_interrupted = models.BooleanField(_("interrupted"), default=False, db_default=False)
+    # The number of that attempt, if it has lost its lease because it outlasted CONSUMER_TIMEOUT.
+    overdue_attempt = models.SmallIntegerField(null=True, blank=True, editable=False)
     # When an operator asked to stop the handler. No further attempt starts while this is set.
     stop_requested_at = models.DateTimeField(
         _("stop requested at"), null=True, blank=True, editable=False
@@ -212,25 +231,17 @@ class Delivery(models.Model):
             # Claims read one destination, queue and priority at a time.
             VendorIndex(
                 name="django_outbox_delivery_due",
-                fields=["destination", "queue", "niceness", "available_at", "id"],
+                fields=["destination", *LANE_ORDER],
                 where=Q(status="pending"),
-                mysql_fields=["status", "destination", "queue", "niceness", "available_at", "id"],
+                mysql_fields=["status", "destination", *LANE_ORDER],
             ),
             # The durable calls that need an envelope or are running. ``offered_at`` is a field too, so that
             # a query can ask PostgreSQL for an order that only this index has.
             VendorIndex(
                 name="django_outbox_delivery_offer",
-                fields=["destination", "queue", "niceness", "available_at", "id", "offered_at"],
+                fields=["destination", *LANE_ORDER, "offered_at"],
                 where=Q(status="pending", offered_at=None, topic__startswith=f"{DURABLE_TASKS}."),
-                mysql_fields=[
-                    "offered_at",
-                    "status",
-                    "destination",
-                    "queue",
-                    "niceness",
-                    "available_at",
-                    "id",
-                ],
+                mysql_fields=["offered_at", "status", "destination", *LANE_ORDER],
             ),
             # The deliveries of one aggregate. SQLite would not use the index if the condition had IN.
             VendorIndex(
@@ -264,6 +275,11 @@ class Delivery(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.message_id}"
+
+    @property
+    def error_and_reason(self) -> str:
+        """The last error and the reason of a discard, as the admin and the commands show them."""
+        return with_reason(self.last_error, self.discard_reason)
 
 
 class Outage(models.Model):

@@ -20,12 +20,16 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import (
     ExactCharField,
     ExactJSONField,
+    IndexedBooleanField,
+    LastAttempt,
+    OptionalExactCharField,
     OptionalTextField,
     Status,
     UnicodeTextField,
 )
+from django_outbox.databases.discards import with_reason
 from django_outbox.databases.indexes import JSONListIndex, VendorIndex
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages.routing import DURABLE_TASKS, Kind
 from django_outbox.models.features import DATABASE_FEATURES
@@ -88,7 +92,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def due(self) -> OutboxMessageQuerySet:
         """Return the pending messages that are due, have no active lease, and are published by relays."""
-        return self.pending().relayed().not_leased().filter(available_at__lte=DatabaseNow())
+        return self.pending().relayed().not_leased().filter(IS_DUE)
 
     def ready(self) -> OutboxMessageQuerySet:
         """Return the due messages that have no counted attempt."""
@@ -96,23 +100,22 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def scheduled(self) -> OutboxMessageQuerySet:
         """Return the pending messages that relays will publish, but are not yet due or attempted."""
-        later = self.pending().relayed().filter(attempts=0, available_at__gt=DatabaseNow())
-        return later.exclude(is_parked())
+        return self.pending().relayed().filter(IS_DUE_LATER, attempts=0)
 
     def paused(self) -> OutboxMessageQuerySet:
         """Return the pending messages that a relay has hidden from claims because of a pause.
 
-        Their ``available_at`` is 7,200 years later than their due time, until a relay restores it
-        after the pause. A message of a paused topic is not included before a relay has reached it.
+        They have ``is_paused`` set, until a relay clears it after the pause.
+        A message of a paused topic is not included before a relay has reached it.
         """
-        return self.pending().filter(is_parked())
+        return self.pending().filter(is_paused=True)
 
     def retrying(self) -> OutboxMessageQuerySet:
         """Return the attempted messages that wait for a retry, whether or not it is due.
 
         Messages that are in flight or in ``paused()`` are not included.
         """
-        return self.pending().relayed().not_leased().filter(attempts__gt=0).exclude(is_parked())
+        return self.pending().relayed().not_leased().filter(attempts__gt=0, is_paused=False)
 
     def in_flight(self) -> OutboxMessageQuerySet:
         """Return the messages that a relay or another process holds under an active lease."""
@@ -129,7 +132,7 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
         A blocked message is also included in ``ready()``, ``scheduled()`` or ``retrying()``.
         """
-        return self.pending().filter(IsBlocked()).exclude(is_parked())
+        return self.pending().filter(IsBlocked(), is_paused=False)
 
     def not_leased(self) -> OutboxMessageQuerySet:
         """Return the messages that have no lease, or whose lease has expired."""
@@ -180,6 +183,8 @@ class OutboxMessage(models.Model):
         db_default=Status.PENDING,
     )
     available_at = models.DateTimeField(_("due at"), db_default=DatabaseNow())
+    # Set while a pause holds back the pending message, or an earlier one of its aggregate.
+    is_paused = IndexedBooleanField(_("paused"), default=False, db_default=False, editable=False)
     attempts = models.PositiveSmallIntegerField(_("attempts"), default=0, db_default=0)
     lease_token = models.UUIDField(_("lease token"), null=True, blank=True, editable=False)
     lease_expires_at = models.DateTimeField(
@@ -187,6 +192,10 @@ class OutboxMessage(models.Model):
     )
     leased_by = models.CharField(_("leased by"), max_length=100, blank=True, db_default="")
     published_at = models.DateTimeField(_("published at"), null=True, blank=True)
+    last_attempt = OptionalExactCharField(
+        _("last attempt"), max_length=20, choices=LastAttempt, null=True, blank=True, editable=False
+    )
+    # It is only for people. Programs decide by last_cause and last_attempt.
     last_error = models.TextField(_("last error"), blank=True, default="", db_default="")
     # When the message was first found unroutable after it was enqueued or requeued. A settle does not
     # clear it, so it is meaningless if the message is not pending or has no attempts.
@@ -207,7 +216,7 @@ class OutboxMessage(models.Model):
     last_cause = models.CharField(
         _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
     )
-    # A requeue and the end of a pause backdate available_at to keep the order, so the waiting time is measured
+    # After a requeue or a pause, available_at is early to keep the order, so the waiting time is measured
     # from here.
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
     # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
@@ -215,6 +224,10 @@ class OutboxMessage(models.Model):
     # Set while an operator's discard lasts. Version 0.8.0 leaves it NULL, and forgets an event's due time
     # and later cancellation, so such an event cannot be restored.
     discarded_at = models.DateTimeField(_("discarded at"), null=True, blank=True, editable=False)
+    # What the operator has typed. It is also set if only a replay was discarded.
+    discard_reason = OptionalTextField(_("discard reason"), blank=True, editable=False, null=True)
+    # When the application last revoked the durable call. A later requeue of its delivery ends the revoke.
+    revoked_at = models.DateTimeField(_("revoked at"), null=True, blank=True, editable=False)
     # The publishers that the settings of the enqueuing process named, as a JSON list. It is NULL or empty
     # if only the relay's settings count. See ``UnsentEvent``.
     routed_to = OptionalTextField(_("routed to"), blank=True, editable=False, null=True)
@@ -249,16 +262,16 @@ class OutboxMessage(models.Model):
             # Claims read pending messages in the order of this index.
             VendorIndex(
                 name="django_outbox_due",
-                fields=["available_at", "id"],
+                fields=["is_paused", "available_at", "id"],
                 where=Q(status="pending"),
-                mysql_fields=["status", "available_at", "id"],
+                mysql_fields=["status", "is_paused", "available_at", "id"],
             ),
             # A relay that runs Django tasks reads them in order of priority.
             VendorIndex(
                 name="django_outbox_tasks",
-                fields=["niceness", "available_at", "id"],
+                fields=["is_paused", "niceness", "available_at", "id"],
                 where=Q(status="pending", niceness__isnull=False),
-                mysql_fields=["status", "niceness", "available_at", "id"],
+                mysql_fields=["status", "is_paused", "niceness", "available_at", "id"],
             ),
             # Busy messages: those in flight, waiting for a retry, or left by a relay that crashed.
             VendorIndex(
@@ -277,7 +290,7 @@ class OutboxMessage(models.Model):
             # Lets a claim find an aggregate's first unattempted message without reading all due rows.
             VendorIndex(
                 name="django_outbox_fresh",
-                fields=["aggregate_id", "aggregate_type", "available_at"],
+                fields=["aggregate_id", "aggregate_type", "is_paused", "available_at"],
                 where=Q(status="pending", attempts=0) & ~Q(aggregate_id=""),
                 mysql_fields=[],
             ),
@@ -357,6 +370,11 @@ class OutboxMessage(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.message_id}"
+
+    @property
+    def error_and_reason(self) -> str:
+        """The last error and the reason of a discard, as the admin and the commands show them."""
+        return with_reason(self.last_error, self.discard_reason)
 
 
 class MessageKeyQuerySet(models.QuerySet["MessageKey"]):

@@ -17,7 +17,7 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.foundation.logs.names import with_kind
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.reading_once import read_once
@@ -148,14 +148,13 @@ def locked_ids(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> list[
 
 
 def is_movable(*, parks: bool) -> Q:
-    """Return a filter for the messages or deliveries whose due time a pause may change.
+    """Return a filter for the messages or deliveries that can be parked or restored.
 
     If ``parks`` is true, it matches the due, unleased rows, which can be hidden from claims.
     Otherwise it matches the hidden rows, which can be restored.
     """
     is_free = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
-    is_due = Q(is_free, available_at__lte=DatabaseNow())
-    return Q(is_due if parks else is_parked(), status="pending")
+    return Q(is_free & IS_DUE if parks else Q(is_paused=True), status="pending")
 
 
 class PauseWatch:

@@ -29,6 +29,7 @@ from django.db.models import Model, Q, QuerySet, UniqueConstraint
 from django_mongodb_backend import transaction
 from pymongo import ReturnDocument, UpdateOne
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import lifecycle
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, Database
@@ -44,9 +45,10 @@ from django_outbox.databases.claims import (
     Lease,
 )
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
+from django_outbox.databases.columns import LastAttempt
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.databases.features import no_change_log
-from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
+from django_outbox.databases.lifecycle import EXPIRED_REASON, SUSPECT_REASON, UNCOUNTED
 from django_outbox.databases.row_locks import AggregateRow
 from django_outbox.databases.rows import (
     NEW_COLUMNS,
@@ -449,11 +451,11 @@ class MongoDB(Database):
         return due.order_by(*limits.order)
 
     def _candidates(self, limits: Limits) -> Any:
-        """Return a queryset of the pending messages that match ``limits`` and are not leased.
+        """Return a queryset of the pending messages that match ``limits`` and are not leased or paused.
 
         It includes messages that are blocked or not due yet.
         """
-        free = self._queryset.pending().not_leased().filter(kind__in=limits.kinds)
+        free = self._queryset.pending().not_leased().filter(is_paused=False, kind__in=limits.kinds)
         free = free.filter(selected(limits.topics), selected(limits.reachable))
         if limits.only:
             free = free.filter(id__in=limits.only)
@@ -645,13 +647,11 @@ def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str
 # was before that stage.
 
 _WAS_SETTLED = {"$eq": [{"$ifNull": ["$lease_token", None]}, None]}
-_HAS_UNCOUNTED = {
-    "$and": [{"$gt": ["$attempts", 1]}, {"$eq": [{"$indexOfCP": ["$last_error", NOT_COUNTED]}, 0]}]
-}
+_HAS_UNCOUNTED = {"$and": [{"$gt": ["$attempts", 1]}, {"$in": ["$last_attempt", list(UNCOUNTED)]}]}
 _NEW_ATTEMPTS = {
     "branches": [
         {"case": _WAS_SETTLED, "then": 1},
-        {"case": {"$eq": ["$last_error", ALONE]}, "then": 2},
+        {"case": {"$eq": ["$last_attempt", LastAttempt.ALONE.value]}, "then": 2},
         {"case": _HAS_UNCOUNTED, "then": 0},
     ],
     "default": 1,
@@ -660,13 +660,18 @@ _NEW_ATTEMPTS = {
 #: ``claiming()`` in databases/lifecycle.py.
 _COUNT_ATTEMPT: dict[str, Any] = {
     "attempts": {"$add": ["$attempts", {"$switch": _NEW_ATTEMPTS}]},
-    "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT]},
+    "last_attempt": {"$cond": [_WAS_SETTLED, "$last_attempt", LastAttempt.SUSPECT.value]},
+    "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT_REASON]},
 }
-_LEASE_ENDS = {"lease_token": None, "lease_expires_at": None}
+_LEASE_ENDS = {"lease_token": None, "lease_expires_at": None, "is_paused": False}
 _OUTCOMES: dict[str, dict[str, Any]] = {
     lifecycle.PUBLISHED: {"status": "published", "published_at": "$$NOW"},
     lifecycle.RELEASED: {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]}},
-    lifecycle.EXPIRED: {"status": "discarded", "last_error": EXPIRED_REASON},
+    lifecycle.EXPIRED: {
+        "status": "discarded",
+        "last_cause": Cause.EXPIRED.value,
+        "last_error": EXPIRED_REASON,
+    },
 }
 
 
@@ -677,6 +682,7 @@ def _failed(message: lifecycle.FailedAttempt) -> list[dict[str, Any]]:
     """
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     changes["last_cause"] = {"$literal": message.cause}
+    changes["last_attempt"] = message.attempt or None
     if message.delay is None:
         changes["status"] = "dead"
     else:

@@ -113,6 +113,10 @@ _ADVICE: dict[str, Promise] = {
         "The task had not started by its deadline, so it was not run. If it is still needed, enqueue it"
         " again."
     ),
+    Cause.CANCELLED: _("The application has cancelled the message. Nothing needs to be done."),
+    Cause.REPLACED: _(
+        "A newer message with the same key has replaced it. Nothing needs to be done."
+    ),
     Cause.MALFORMED: _(
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."

@@ -23,6 +23,7 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_utc
+from django_outbox.databases.discards import with_reason
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.error_details import error_message
 from django_outbox.messages.routing import MAIL, RECIPIENTS_HEADER
@@ -169,12 +170,16 @@ def configured_archive() -> ArchiveInUse | None:
     return ArchiveInUse(config.backend, found)
 
 
-_COLUMNS = tuple(each.name for each in fields(ArchivedReceivedMessage) if each.name != "payload")
+_COLUMNS = (
+    *(each.name for each in fields(ArchivedReceivedMessage) if each.name != "payload"),
+    "discard_reason",
+)
 _TIMES = ("created_at", "available_at", "published_at")
 
 
 def _archived(row: dict[str, Any]) -> ArchivedMessage:
     row["payload"] = row.pop("stored_payload")
+    row["last_error"] = with_reason(row["last_error"], row.pop("discard_reason"))
     row["message_id"] = str(row["message_id"])
     if row["topic"].startswith(f"{MAIL}."):
         row["headers"].pop(RECIPIENTS_HEADER, None)  # A tag in an archive could never be removed.

@@ -329,7 +329,7 @@ def _remove_source(source: Stored, target: Stored) -> int:
 
 def _move_deliveries(deliveries: DeliveryQuerySet, source: Destination, target: Stored) -> int:
     repeated = target.deliveries.filter(_is_in(deliveries.done(), "message_id"))
-    store_for(deliveries.db).discard(repeated, f"discarded: already handled by {source.name}")
+    store_for(deliveries.db).discard(repeated, f"already handled by {source.name}")
     only_own = deliveries.exclude(_is_in(target.deliveries, "message_id"))
     moved = _update(only_own, destination=target.destination)
     _reorder(target)

@@ -28,17 +28,15 @@ from uuid import UUID
 
 from django.conf import settings
 from django.db import NotSupportedError
-from django.db.models import F, Q, QuerySet
+from django.db.models import F, QuerySet
 from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.databases.rows import NewMessage
 from django_outbox.deliveries.destinations import misses_a_subscriber
-from django_outbox.deliveries.recovery.marks import CANCELLED, REPLACED
 from django_outbox.deliveries.recovery.rules import Verb, allows
 from django_outbox.deliveries.recovery.stages import HAS_NO_ERROR, Stage, Work, stage_of
 from django_outbox.exceptions import InvalidKey
@@ -189,7 +187,7 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
     if found is None:
         return Cancellation.NOT_FOUND
     if found.needs_withdrawing:
-        withdraw(database, found.message, CANCELLED)
+        withdraw(database, found.message)
     return Cancellation.CANCELLED if found.allows(Verb.CANCEL) else Cancellation.TOO_LATE
 
 
@@ -241,7 +239,7 @@ def write_with_key(
     if message is None:
         return None
     if waiting is not None:
-        withdraw(database, waiting, f"{REPLACED}{message.message_id}")
+        withdraw(database, waiting, successor=message.message_id)
     stored.message_id = message.message_id
     stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
@@ -326,8 +324,7 @@ def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
     remaining = _remaining_wait(database, stored, key)
     if stored.message_id is None or remaining is None or remaining > timedelta(0):
         return False
-    is_due = Q(available_at__lte=DatabaseNow()) | is_parked()  # Only due messages are parked.
-    due = _messages(database).filter(is_due, message_id=stored.message_id)
+    due = _messages(database).filter(available_at__lte=DatabaseNow(), message_id=stored.message_id)
     return due.exclude(status=Status.DISCARDED).exists()
 
 
@@ -349,8 +346,7 @@ def _due_no_later(
     now = as_moment(stored.used_at, database.connection)
     due = as_moment(waiting.available_at, database.connection)
     wanted = row.available_at or now + row.delay
-    latest = now if is_parked_time(due) else due
-    return row._replace(available_at=min(wanted, latest), delay=timedelta(0))
+    return row._replace(available_at=min(wanted, due), delay=timedelta(0))
 
 
 def _digests(name: str) -> list[str]:

@@ -84,16 +84,20 @@ def instance_of(
     message.causation_id = row.causation_id
     message.size = row.size
     message.status = _PUBLISHED if row.kind == _DEBEZIUM else _PENDING
+    message.is_paused = False
     message.attempts = 0
     message.lease_token = None
     message.lease_expires_at = None
     message.leased_by = ""
     message.published_at = None
+    message.last_attempt = None
     message.last_error = ""
     message.last_cause = ""
     message.requeued_at = None
     message.replayed_at = None
     message.discarded_at = None
+    message.discard_reason = None
+    message.revoked_at = None
     message.unroutable_since = None
     message.index_tag = row.index_tag
     message.kind = row.kind

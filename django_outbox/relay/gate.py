@@ -2,11 +2,11 @@
 
 While no topic is paused, a claim only has an extra condition that makes it return nothing if a
 pause has just been created. During a pause, the relay first inspects the rows that the claim would
-take. It *parks* the paused ones by moving their due time far into the future, and claims only the
+take. It *parks* the paused ones by setting ``is_paused``, and claims only the
 rest. This inspection is enough to keep messages in order.
 
 In addition, two scans run between claims. One parks paused rows that no claim has reached, and the
-other restores the due time of parked rows whose pause has ended.
+other restores the parked rows whose pause has ended.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from django.db.models import Q
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_parameter
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.batches import Batch, Limits
 from django_outbox.messages.routing import TopicSelection
@@ -122,8 +121,7 @@ class PauseGate:
     def _inspect(self, limits: Limits) -> tuple[Paused, tuple[int, ...]]:
         """Return the current pauses, and the ids of the next due messages that no pause blocks.
 
-        On the way, move the due time of paused messages far into the future, and restore it for
-        some messages whose pause has ended.
+        On the way, park paused messages, and restore some whose pause has ended.
         """
         database = self._database
         with database.transaction_between_claims() as cursor, locked_pauses(database) as paused:
@@ -207,9 +205,7 @@ class PauseGate:
             )
         rows = rows_of(messages.order_by("available_at", "id")[:CHUNK])
         if len(rows) == CHUNK:
-            last = rows[-1]
-            stored_due = last.due + SHIFT if parked else last.due
-            sweep.after = (stored_due, last.id)
+            sweep.after = (rows[-1].due, rows[-1].id)
         else:
             sweep.after = None
         return rows

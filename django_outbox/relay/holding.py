@@ -27,6 +27,7 @@ from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.deliveries.destinations import stored_consumers
 from django_outbox.deliveries.fan_out import ordering_key_of
 from django_outbox.deliveries.unsent import missing_publishers
@@ -230,7 +231,7 @@ class Holder:
         if not heads:
             return
         new = others.pending().filter(
-            aggregate_id__in={key[1] for key in heads}, attempts=0, available_at__lte=DatabaseNow()
+            IS_DUE, aggregate_id__in={key[1] for key in heads}, attempts=0
         )
         for kind, identifier, topic, first in new.values_list(*columns).annotate(Min("id")):
             # An attempted event blocks the new ones of its topic, even earlier ones, which cannot go first.

@@ -1,7 +1,7 @@
 """Find the outbox messages that a pause blocks, hide them from claims, and restore them later.
 
 A pause blocks the messages of its topics, and the later messages of the same aggregates. A message
-is hidden, or *parked*, by moving its due time far into the future.
+is hidden, or *parked*, by setting its ``is_paused``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from django.db.models import Q, QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, lifecycle
 from django_outbox.databases.clock import as_moment
-from django_outbox.databases.parking import SHIFT, is_parked_time
 from django_outbox.messages.routing import Ordering, TopicSelection, pattern_regex
 from django_outbox.models import OutboxMessage
 from django_outbox.models.paused import is_movable, lock_matching
@@ -29,12 +28,10 @@ class Row(NamedTuple):
     """The columns of a pending message that show whether a pause blocks it, and since when it waits."""
 
     due: datetime
-    """The message's real due time, even if a pause has moved the stored one far into the future."""
     id: int
     topic: str
     aggregate: tuple[str, str]
     was_tried: bool
-    is_parked: bool
     requeued_at: datetime | None
 
     def waits_for(self, other: Row) -> bool:
@@ -54,13 +51,10 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
     columns = ("available_at", "id", "topic", "aggregate_type", "aggregate_id", "attempts")
     found = messages.values_list(*columns, "requeued_at")
     rows = []
-    for stored, pk, topic, kind, identifier, attempts, requeued in found:
-        parked = is_parked_time(stored)
-        due = as_moment(stored, connection)
-        if parked:
-            due -= SHIFT
+    for available_at, pk, topic, kind, identifier, attempts, requeued in found:
+        due = as_moment(available_at, connection)
         requeued_at = requeued and as_moment(requeued, connection)
-        rows.append(Row(due, pk, topic, (kind, identifier), attempts > 0, parked, requeued_at))
+        rows.append(Row(due, pk, topic, (kind, identifier), attempts > 0, requeued_at))
     return rows
 
 
@@ -108,7 +102,7 @@ def park(database: Database, ids: Collection[int]) -> int:
 
 
 def restore(database: Database, rows: Sequence[Row], paused: TopicSelection) -> tuple[int, bool]:
-    """Restore the due time of the parked ``rows`` that no pause blocks. A transaction must be open.
+    """Restore the parked ``rows`` that no pause blocks. A transaction must be open.
 
     Return the number of restored rows, and whether another transaction has locked any. A locked row
     stays parked. So do the later messages of its aggregate, which a claim would only park again.

@@ -31,7 +31,7 @@ from django_outbox.consumers.registry import all_consumers, is_registered
 from django_outbox.databases import current_outbox, database_for, lifecycle, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import listed_aliases
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -361,8 +361,7 @@ class Outbox:
         changed = 0
         for alias in self._aliases():
             for rows in (self._rows(alias).pending(), Delivery.objects.using(alias).open()):
-                later = rows.filter(~is_parked(), available_at__gt=DatabaseNow())
-                changed += lifecycle.make_due(later)
+                changed += lifecycle.make_due(rows.filter(IS_DUE_LATER))
             if has_deliveries(alias):
                 Outage.objects.using(alias).update(probe_at=DatabaseNow())
                 Quota.objects.using(alias).update(not_before=DatabaseNow(), held_until=None)
@@ -439,7 +438,7 @@ class Outbox:
         if is_registered(TASK_CONSUMER):
             return
         tasks = self._rows().pending().filter(topic__startswith=f"{DJANGO_TASKS}.")
-        if tasks.filter(available_at__lte=DatabaseNow()).exists():
+        if tasks.filter(IS_DUE).exists():
             raise AssertionError(
                 f"A Django task is waiting, but no backend in TASKS is {TASK_BACKEND!r}. If you"
                 " override TASKS, call drain() while the override is active."

@@ -12,8 +12,8 @@ from django.db.models import QuerySet
 from django_outbox.conf import has_receive_setting, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import outbox_for_tenant
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.receiving import Arrival, DurableInbox
@@ -85,7 +85,7 @@ def _simulate(recorder: Recorder) -> None:
     by_name = {each.name: each for each in all_consumers()}
     consumers: dict[UUID, list[Consumer]] = defaultdict(list)
     new = _open_deliveries(DestinationKind.CONSUMER).filter(
-        attempts=0, available_at__lte=DatabaseNow(), destination__name__in=by_name
+        IS_DUE, attempts=0, destination__name__in=by_name
     )
     for message_id, name in new.values_list("message_id", "destination__name"):
         consumers[message_id].append(by_name[name])

@@ -7,11 +7,11 @@ from django.core.management.sql import emit_post_migrate_signal
 from django.db import transaction
 
 from django_outbox import enqueue
+from django_outbox.causes import Cause
 from django_outbox.consumers.registry import Consumer, isolated_registry, register_declared
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
-from django_outbox.deliveries.recovery.marks import CANCELLED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage
 from django_outbox.publishers.base import Outcome
@@ -239,7 +239,9 @@ def test_only_a_delivery_that_never_started_can_be_cancelled(store):
     store.start([third])
     third.may_have_run = False
     store.release([third])
-    cancelled = [store.cancel(each.message.id, CANCELLED) for each in (first, second, third)]
+    cancelled = [
+        store.cancel(each.message.id, "", Cause.CANCELLED) for each in (first, second, third)
+    ]
     assert cancelled == [0, 1, 1]
     assert store.requeue(Delivery.objects.all()) == 0
     assert not store.start([second])

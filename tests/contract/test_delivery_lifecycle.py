@@ -11,12 +11,12 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
 from django_outbox import Cancellation, KeyOutcome, Unique, cancel
+from django_outbox.causes import Cause
 from django_outbox.consumers import consumer
 from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.registry import all_consumers, isolated_registry
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.parking import shifted
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.lifecycle import State
@@ -121,9 +121,9 @@ def test_each_delivery_is_in_exactly_one_state():
     store.end(claimed[1], DeliveryStatus.DEAD, 1, "refused")
     store.retry(claimed[2], HOUR, 1, "failed")
     store.retry(claimed[3], HOUR, 0, "postponed")
-    store.cancel(claimed[5].message.id, "cancelled")
+    store.cancel(claimed[5].message.id, "cancelled", Cause.CANCELLED)
     store.release(claimed[7:])
-    Delivery.objects.filter(id=claimed[7].id).update(available_at=shifted("default", parks=True))
+    Delivery.objects.filter(id=claimed[7].id).update(is_paused=True)
 
     rows = Delivery.objects.order_by("id")
     expected = [
@@ -163,12 +163,12 @@ def test_a_paused_delivery_that_is_locked_during_a_resume_becomes_due_after_the_
 
 
 @on_every_database
-def test_a_delivery_that_an_earlier_version_left_paused_is_resumed():
+def test_a_delivery_whose_pause_is_gone_is_resumed():
     ledger()
     send(1, topic="order.paid")
     send(2)
     Relay().drain()
-    Delivery.objects.update(available_at=shifted("default", parks=True))
+    Delivery.objects.update(is_paused=True)
     pause(topic="order.paid", by="test", reason="test")
     consume()
     assert booked() == [2]

@@ -7,8 +7,6 @@ from uuid import uuid4
 import pytest
 from django.utils import timezone
 
-from django_outbox.databases.lifecycle import EXPIRED_REASON
-from django_outbox.deliveries.recovery.marks import CANCELLED, REPLACED, note_for
 from django_outbox.deliveries.recovery.rules import Verb, allows, may
 from django_outbox.deliveries.recovery.stages import Stage, Work, in_stage, stage_of
 from django_outbox.messages.routing import Kind
@@ -17,15 +15,11 @@ from tests.support.databases import on_every_database, on_every_database_and_mon
 
 pytestmark = pytest.mark.usefixtures("database")
 CALL = {"kind": Kind.DURABLE_TASK, "topic": "durable-task.shop.pay"}
-EVENT = {"topic": "key.changed", "payload": {"revoked": "yes"}}
-MESSAGES = [EVENT, {**CALL, "payload": {}}, {**CALL, "payload": {"revoked": 1}}]
-ERRORS = [
-    CANCELLED,
-    f"{REPLACED}7",
-    EXPIRED_REASON,
-    "nack",
-    note_for("Cancelled by the application"),
-]
+EVENT = {"topic": "key.changed", "payload": {}}
+REVOKED_AT = timezone.now()
+MESSAGES = [EVENT, {**CALL, "payload": {}}, {**CALL, "payload": {}, "revoked_at": REVOKED_AT}]
+ENDINGS = [{"last_error": "nack"}, {"discard_reason": "cancelled by the application"}]
+ENDINGS += [{"last_cause": each} for each in ("cancelled", "replaced", "expired")]
 
 
 def leases(now):
@@ -48,7 +42,7 @@ def assert_agreement(table, works):
 @on_every_database_and_mongodb
 def test_messages_are_read_alike_in_python_and_in_the_database(database):
     now = timezone.now()
-    details = [{}, {"leased_by": "relay"}, *({"last_error": each} for each in ERRORS)]
+    details = [{}, {"leased_by": "relay"}, {"replayed_at": now}, *ENDINGS]
     kinds = [EVENT] if database.connection.vendor == "mongodb" else MESSAGES
     for kind, status in product(kinds, Status):
         state = {"status": status, "published_at": now if status == "published" else None}
@@ -60,11 +54,12 @@ def test_messages_are_read_alike_in_python_and_in_the_database(database):
 @on_every_database
 def test_deliveries_are_read_alike_in_python_and_in_the_database():
     now, to, works = timezone.now(), Destination.objects.create(name="ledger"), []
-    details = [{}, {"started_at": now}, {"succeeded_at": now}, {"requeues": 1}, *leases(now)]
+    details = [{}, {"started_at": now}, {"succeeded_at": now}, *leases(now)]
+    details += [{"requeued_at": REVOKED_AT + timedelta(microseconds=each)} for each in (-1, 0, 1)]
     details += [{"is_running": True, "started_at": now, **each} for each in leases(now)]
     causes = ("stopped", "expired", "crashed", "timed_out", "not_stored")
     details += [{"last_cause": each} for each in causes]
-    details += [{"last_error": each} for each in ERRORS]
+    details += ENDINGS
     for kind, status, each in product(MESSAGES, DeliveryStatus, details):
         message = OutboxMessage(message_id=uuid4(), **kind)
         same = {"message_id": message.message_id, "topic": message.topic}

@@ -31,7 +31,7 @@ def test_a_tasks_own_calls_and_revokes_are_stored_and_roll_back(project):
     project.app.tasks["booking"].delay()
     wait_until(lambda: Delivery.objects.done().count() == 2, "both calls have ended")
     assert sorted(each.account for each in LedgerEntry.objects.all()) == ["booking", "receipt"]
-    assert OutboxMessage.objects.get(correlation_id="later").payload["revoked"]
+    assert OutboxMessage.objects.get(correlation_id="later").revoked_at
 
 
 @pytest.mark.full

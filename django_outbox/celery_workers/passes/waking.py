@@ -208,7 +208,7 @@ class Waker:
         """Wake the consumers and the mail relay for all due work, and return the lanes that have any."""
         lanes = self.wake_consumers()
         with in_served_outbox():
-            has_restored = self._has_deliveries and self._gate.catch_up(lanes)
+            has_restored = self._has_deliveries and self._gate.catch_up(is_brief=True)
         if has_restored:
             lanes = self.wake_consumers()
         if outbox_settings().routes.of_kind(Kind.MAIL).routes:

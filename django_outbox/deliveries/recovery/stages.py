@@ -11,19 +11,19 @@ from datetime import datetime
 from enum import StrEnum, auto
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Expression, IntegerField, OuterRef, Q, Subquery
-from django.db.models.fields.json import KT
-from django.db.models.functions import Cast, Coalesce
-from django.db.models.lookups import GreaterThan
+from django.db.models import BooleanField, Case, Expression, OuterRef, Q, Subquery, When
+from django.db.models.lookups import IsNull
 
-from django_outbox.causes import Cause
+from django_outbox.causes import CANCELLING_CAUSES, Cause
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.lifecycle import EXPIRED_REASON
-from django_outbox.deliveries.recovery.marks import CANCELLED, NOTE, REPLACED, REVOKED, is_revoked
-from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, Kind
+from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 
 type Table = type[OutboxMessage] | type[Delivery]
+
+#: The field of a durable call's payload which says that an operator has requeued it while it was revoked and
+#: dead in the outbox. Its envelopes carry the field to workers that still remember the revoke.
+REVOKE_LIFTED: Final = "revoke_lifted"
 
 
 class Stage(StrEnum):
@@ -87,18 +87,23 @@ def _is_leased(work: Work) -> bool:
 
 
 def _is_revoked(work: Work) -> bool:
-    requeues = work.delivery.requeues if work.delivery else 0
-    return work.message.kind == Kind.DURABLE_TASK and is_revoked(work.message.payload, requeues)
+    revoked_at = work.message.revoked_at
+    requeued_at = work.delivery.requeued_at if work.delivery else None
+    return revoked_at is not None and (requeued_at is None or requeued_at < revoked_at)
 
 
-class _RevokeMark(Expression):
-    """The mark in the payload of a delivery's call. Its subquery cannot be built while models load."""
+class _HasRevoke(Expression):
+    """Whether a delivery's call was revoked after its last requeue. It cannot be built while models load."""
 
     def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
-        calls = OutboxMessage.objects.filter(kind=Kind.DURABLE_TASK)
-        own = calls.filter(message_id=OuterRef("message_id"))
-        mark = own.values_list(Cast(KT(f"payload__{REVOKED}"), IntegerField()))
-        return Coalesce(Subquery(mark[:1]), 0).resolve_expression(*args, **kwargs)
+        own = OutboxMessage.objects.filter(message_id=OuterRef("message_id"))
+        revoked_at = Subquery(own.values("revoked_at")[:1])
+        is_revoked = Case(
+            When(requeued_at=None, then=IsNull(revoked_at, False)),
+            When(requeued_at__lt=revoked_at, then=True),
+            default=False,
+        )
+        return is_revoked.resolve_expression(*args, **kwargs)
 
 
 def _starts_with(column: str, *starts: str) -> Fact:
@@ -122,10 +127,10 @@ def _any(*facts: Fact) -> Fact:
 
 IS_CALL: Final = _starts_with("topic", f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 #: For messages: the application has revoked the call, at any time.
-HAS_REVOKE: Final = Fact(Q(kind=Kind.DURABLE_TASK, payload__has_key=REVOKED), _is_revoked)
-#: For messages: nothing has failed, and nobody has replayed it. A note would follow any error.
-HAS_NO_ERROR: Final = _any(_has("last_error", ""), _starts_with("last_error", NOTE))
-_CANCELLED: Final = _starts_with("last_error", CANCELLED, REPLACED)
+HAS_REVOKE: Final = Fact(Q(revoked_at__isnull=False), _is_revoked)
+#: For messages: nothing has failed, and nobody has replayed it.
+HAS_NO_ERROR: Final = _all(_has("last_error", ""), _has("replayed_at", None))
+_CANCELLED: Final = _any(*(_has("last_cause", cause) for cause in CANCELLING_CAUSES))
 #: Whether the work has never been attempted, whatever its stage is now.
 NEVER_ATTEMPTED: Final[dict[Table, Fact]] = {
     # A release, an outage and a requeue can all reset ``attempts``, but a claim leaves ``leased_by``.
@@ -135,7 +140,7 @@ NEVER_ATTEMPTED: Final[dict[Table, Fact]] = {
 _LEASED: Final = Fact(Q(lease_expires_at__gt=DatabaseNow()), _is_leased)
 _REVOKED: Final = _all(
     _starts_with("topic", f"{DURABLE_TASKS}."),  # This saves the subquery for all other deliveries.
-    Fact(Q(GreaterThan(_RevokeMark(IntegerField()), Coalesce("requeues", 0))), _is_revoked),
+    Fact(Q(_HasRevoke(BooleanField())), _is_revoked),
 )
 #: For deliveries: the call may have had its effect, even if it has been revoked since.
 WAS_INTERRUPTED: Final = _all(
@@ -156,7 +161,7 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         (Status.DEAD,): {Stage.REVOKED: HAS_REVOKE, Stage.DEAD: _OTHERWISE},
         (Status.DISCARDED,): {
             Stage.WITHDRAWN: _any(_CANCELLED, HAS_REVOKE),
-            Stage.EXPIRED: _has("last_error", EXPIRED_REASON),
+            Stage.EXPIRED: _all(_has("last_cause", Cause.EXPIRED), _has("discarded_at", None)),
             Stage.DISCARDED: _OTHERWISE,
         },
     },
@@ -187,7 +192,7 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
 
 
 def stage_of(work: Work) -> Stage:
-    """Return the stage of a message or a delivery. For a durable call, this reads the payload."""
+    """Return the stage of a message or a delivery."""
     by_status = _STAGES[work.table]
     [facts] = [facts for statuses, facts in by_status.items() if work.row.status in statuses]
     return next(stage for stage, fact in facts.items() if fact.holds(work))

@@ -15,10 +15,9 @@ from uuid import UUID
 from django_outbox.brokers.celery.log import logger
 from django_outbox.conf import outbox_settings, with_call_route
 from django_outbox.databases import Database, compat, lifecycle, serving
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import OutboxTable, outbox_in
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.parking import IS_DUE_LATER
 from django_outbox.durable.calls.storing import NewCall
 from django_outbox.durable.results import note_uncommitted
 from django_outbox.foundation.logs import Traceback, class_name
@@ -88,7 +87,7 @@ class _Calls:
     def _send(self, relay: Relay, ids: list[UUID]) -> None:
         rows = OutboxMessage.objects.using(self._database.alias).filter(message_id__in=ids)
         row_ids = list(rows.values_list("id", flat=True))
-        held = rows.pending().filter(~is_parked(), attempts=0, available_at__gt=DatabaseNow())
+        held = rows.pending().filter(IS_DUE_LATER, attempts=0)
         lifecycle.make_due(held)
         if not uses_sql(self._database.connection):  # MongoDB cannot claim particular rows.
             relay.publish_due()

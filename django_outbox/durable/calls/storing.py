@@ -30,8 +30,7 @@ from django_outbox.brokers.celery.outgoing import Entity, encoded, entities_to_t
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
-from django_outbox.databases.clock import as_utc
-from django_outbox.databases.parking import is_parked_time
+from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.databases.rows import NewMessage
 from django_outbox.durable.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION, KeyedCall
@@ -233,6 +232,8 @@ class NewCall:
     headers: dict[str, HeaderValue] = field(repr=False)
     expires: datetime | None
     keyed: KeyedCall | None
+    is_revoked: bool = False
+    """Whether it is a step that was revoked before it had a row."""
 
     def write(self, database: Database) -> None:
         """Insert the row in the open transaction, and apply its key."""
@@ -242,6 +243,9 @@ class NewCall:
             verify_for_writing(keyring(), database.alias)
         key, expires_first = keyed.key if keyed else None, partial(_expires_before, self.expires)
         stored = insert(database, row, self.payload, self.headers, key, expires_first)
+        if self.is_revoked:
+            own = OutboxMessage.objects.using(database.alias).filter(message_id=row.message_id)
+            own.update(revoked_at=DatabaseNow())
         if keyed is not None and stored.key_outcome is not None:
             if stored.kind not in CALL_KINDS:
                 reason = f"is in use by a {stored.topic!r} message. Choose another name."
@@ -333,7 +337,7 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
     if expires is None:
         return False
     due = as_utc(waiting.available_at)
-    return limit is None or expires < limit or (expires <= due and not is_parked_time(due))
+    return limit is None or expires < limit or expires <= due
 
 
 @lru_cache(maxsize=1024)

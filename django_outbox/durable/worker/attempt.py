@@ -45,7 +45,6 @@ from django_outbox.databases.errors import (
     lost_connection,
 )
 from django_outbox.databases.outboxes import outbox_in
-from django_outbox.deliveries.recovery import marks
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.durable import compat, rows
 from django_outbox.durable.calls.storing import stored_call
@@ -170,9 +169,7 @@ class DurableAttempt(Attempt):
             )
         if delivery.was_attempted and self._is_finished():
             return Ended(RunOutcome.SUCCEEDED, Processed.DUPLICATE, is_recorded=True)
-        is_revoked = (
-            marks.is_revoked(payload, delivery.requeues) and not self._transaction.is_committed
-        )
+        is_revoked = delivery.is_revoked and not self._transaction.is_committed
         if is_revoked or delivery.is_stopped:
             return Ended(RunOutcome.FAILED, failures.REVOKED)
         if rows.has_old_retries(payload, delivery.failures):

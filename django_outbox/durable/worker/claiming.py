@@ -207,7 +207,7 @@ def _is_missing(offer: Offer) -> bool:
 
 def _is_almost_free(offer: Offer) -> bool:
     # The status is not in the filter, or the database might read the index of the whole backlog.
-    is_soon = Q(available_at__lte=DatabaseNow() + BRIEFLY, is_running=False) | Q(
+    is_soon = Q(available_at__lte=DatabaseNow() + BRIEFLY, is_running=False, is_paused=False) | Q(
         lease_token=offer.token
     )
     is_unpublished = Status.PENDING in offer.messages.values_list("status", flat=True)

@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.hooks import exception_info
 from django_outbox.brokers.celery.log import logger
 from django_outbox.causes import Cause
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.recovery.marks import REVOKE_LIFTED
+from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED
 from django_outbox.durable import compat, rows
 from django_outbox.durable.calls.storing import read_call
 from django_outbox.durable.envelopes import Envelope

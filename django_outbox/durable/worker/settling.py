@@ -30,7 +30,6 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.fan_out import OFFERED
-from django_outbox.deliveries.recovery.marks import is_revoked
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.durable.consumer import CONSUMER
 from django_outbox.durable.rows import CallRow
@@ -170,7 +169,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
         status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD
         return store.end(delivery, status, attempts, reason, cause)
     is_unknown = cause in UNKNOWN_CAUSES
-    delay = timedelta(0) if row and is_revoked(row.payload, delivery.requeues) else ended.delay
+    delay = timedelta(0) if row and row.is_revoked() else ended.delay
     return store.retry(delivery, delay, attempts, reason, cause, is_unroutable=is_unknown)
 
 
@@ -183,6 +182,6 @@ def _replace_message(lease: LeasedDelivery, row: CallRow, retry: NextCall, attem
         store.change_lane(delivery, lane["queue_name"], niceness_of(lane))
     row.replace(retry, attempts)
     alias = store.database.alias
-    if lane.get(OFFERED) and not is_revoked(row.payload, delivery.requeues):
+    if lane.get(OFFERED) and not row.is_revoked():
         Delivery.objects.using(alias).filter(pk=delivery.id).update(offered_at=DatabaseNow())
         on_commit(partial(offer_retry, alias, delivery, row.payload, retry.call.due_at), alias)

@@ -64,8 +64,8 @@ def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
         related = settled.filter(correlation_id=message.correlation_id or own, pk__gt=read[-1][0])
         pending = rows.filter(status=Status.PENDING)
         read += related.order_by("correlation_id", "pk")[:WINDOW]
-        read += pending.order_by("available_at", "pk")[:WINDOW]
-        read += pending.order_by("-available_at", "-pk")[:WINDOW]
+        read += pending.order_by("is_paused", "available_at", "pk")[:WINDOW]
+        read += pending.order_by("-is_paused", "-available_at", "-pk")[:WINDOW]
     pks = sorted({pk for pk, cause in read if cause == own})
     found = with_state(among.filter(pk__in=pks[:MOST])).order_by("pk") if pks else ()
     return Caused(list(found), len(pks) > MOST, is_complete)

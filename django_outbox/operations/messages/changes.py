@@ -14,17 +14,11 @@ from django.db.models import Count, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
+from django_outbox.databases.discards import with_reason
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.recovery.marks import (
-    REVOKE_LIFTED,
-    REVOKED,
-    note_for,
-    note_in,
-    remove_notes,
-)
 from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled
-from django_outbox.deliveries.recovery.stages import Stage, in_stage
+from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED, Stage, in_stage
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import (
     CELERY_TASKS,
@@ -132,23 +126,22 @@ def _requeue_named(rows: OutboxMessageQuerySet, reason: str) -> int:
     for pk in rows.filter(IF_NAMED).values_list("pk", flat=True):
         own = every_message().filter(IF_NAMED, pk=pk)
         for payload in own.select_for_update().values_list("payload", flat=True):
-            del payload[REVOKED]
-            own.update(payload={**payload, REVOKE_LIFTED: True})
+            own.update(revoked_at=None, payload={**payload, REVOKE_LIFTED: True})
     return _requeue(rows, reason)
 
 
 def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
     """Discard the dead and pending messages among ``rows``, which unblocks later messages.
 
-    Messages that a relay is publishing are skipped. The reason is appended to ``last_error`` on a
-    new line, so it must not contain personal data. The retention period of a discarded message
+    Messages that a relay is publishing are skipped. The reason is stored in
+    plaintext, so it must not contain personal data. The retention period of a discarded message
     starts now.
     """
     note_changes(DISCARD.name, _about_to_change(DISCARD, rows))
     mails = []
     if outbox_settings().routes.of_kind(Kind.MAIL).routes:
         mails = list(rows.filter(is_marked(), kind=Kind.MAIL).values_list("pk", flat=True))
-    count = lifecycle.discard(rows.filter(DISCARD.takes), note_for(reason))
+    count = lifecycle.discard(rows.filter(DISCARD.takes), reason)
     if mails:
         clear_ended(OutboxMessage.objects.using(rows.db).filter(pk__in=mails))
     return count
@@ -157,7 +150,6 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
 def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
     """Make the messages among ``rows`` that an operator has discarded pending again."""
     note_changes(RESTORE.name, _about_to_change(RESTORE, rows))
-    remove_notes(rows.filter(RESTORE.takes))
     return lifecycle.undo_discard(rows.filter(RESTORE.takes))
 
 
@@ -168,11 +160,11 @@ def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tu
 
 
 def count_reasons(*discarded: QuerySet[Any]) -> Counter[str]:
-    """Count discarded messages and deliveries by their latest note, which may be empty."""
+    """Count discarded messages and deliveries by their labelled reason, which may be empty."""
     found = Counter[str]()
     for rows in discarded:
-        for error, number in rows.order_by().values_list("last_error").annotate(Count("id")):
-            found[note_in(error)] += number
+        for reason, number in rows.order_by().values_list("discard_reason").annotate(Count("id")):
+            found[with_reason("", reason)] += number
     return found
 
 

@@ -19,6 +19,7 @@ from django_outbox.databases.clock import as_moment, as_parameter
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.operations.messages.faults import with_fault
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.tallies import STATES, deliveries_of
@@ -41,7 +42,7 @@ def filtered(rows: QuerySet[Delivery], filters: Selection) -> QuerySet[Delivery]
     elif error := filters.error:
         # Groups are named after the exception, which the last error of a ``RejectMessage`` omits.
         is_raised = Q(fault__istartswith=f"{error}\n") | Q(fault__icontains=f".{error}\n")
-        rows = with_fault(rows).filter(Q(last_error__icontains=error) | is_raised)
+        rows = with_fault(rows).filter(filters.has_error() | is_raised)
     if filters.aggregate_type or filters.aggregate_id:
         own = Selection(aggregate_type=filters.aggregate_type, aggregate_id=filters.aggregate_id)
         rows = rows.filter(Exists(own.messages().filter(message_id=OuterRef("message_id"))))
@@ -75,7 +76,7 @@ class DeliveryList:
         if self.state == "blocked":
             return rows.filter(ordering_key__isnull=False).order_by("ordering_key", "status", "id")
         if self.state not in FINISHED:
-            return rows.order_by("queue", "niceness", "available_at", "id")
+            return rows.order_by(*LANE_ORDER)
         # No index lists the finished deliveries of one destination.
         if oldest := _oldest_searched(rows.db)[self.state]:
             rows = rows.filter(finished_at__gte=oldest)

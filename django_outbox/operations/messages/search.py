@@ -22,7 +22,6 @@ from django.db.models.functions import Substr
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow, as_utc
-from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 #: The number of rows that one query scans.
@@ -111,8 +110,6 @@ class MessageSearch:
     """Called with the number of rows scanned so far, after each query that leaves more to scan."""
     reads_headers: bool = False
     """Whether the conditions of ``wanted`` use the headers."""
-    reads_calls: bool = False
-    """Whether a condition may read the payload of durable calls, which says if they are revoked."""
     reads_deliveries: bool = False
     """Whether they look up the deliveries of each message."""
     reads_aggregates: bool = False
@@ -131,7 +128,6 @@ class MessageSearch:
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
         columns = (*_COLUMNS, "headers") if self.reads_headers else _COLUMNS
-        columns += ("payload",) if self.reads_calls else ()
         looked_through = 0
         known: set[int] = set()
         for query in self._queries(newest_first=newest_first):
@@ -260,11 +256,7 @@ def _read(
         shown = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
         rows = wanted.filter(query.bounds).order_by("-id" if newest_first else "id")
         return [Match(*row) for row in rows.values_list(*shown)[:most]]
-    parts = [part.values(*(it for it in columns if it != "payload")) for part in query.parts]
-    if "payload" in columns:
-        # MySQL copies the parts, so leave out the payloads that are not needed.
-        of_call = Case(When(kind=Kind.DURABLE_TASK, then="payload"))
-        parts = [part.annotate(payload=of_call) for part in parts]
+    parts = [part.values(*columns) for part in query.parts]
     found = database_for(wanted.db).search(
         parts, wanted, HEAD, newest_first=newest_first, limit=most, sorts_first=sorts_first
     )

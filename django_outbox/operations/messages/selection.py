@@ -15,7 +15,9 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
+from django_outbox.databases.clock import as_parameter, as_utc
+from django_outbox.databases.discards import LABEL
+from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.foundation.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
@@ -85,7 +87,7 @@ class Selection:
     The work of a consumer task is its deliveries and its dead letters.
     """
     error: str = ""
-    """Text that ``last_error`` must contain, ignoring case."""
+    """Text that ``last_error`` or ``discard_reason`` must contain, ignoring case."""
     is_for_undo: bool = False
     """Whether ``error`` matches only whole words, and only the latest of the reasons for a discard."""
     with_delivery_errors: bool = False
@@ -213,7 +215,6 @@ class Selection:
             self.before or None,
             on_progress,
             reads_headers,
-            reads_calls=bool(conditions),
             reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
             reads_aggregates=self.shown_state in (MessageState.BLOCKED, MessageOutcome.BLOCKED),
             candidates=() if sources else self._candidates(among),
@@ -425,16 +426,19 @@ class Selection:
         return bool(self.message_ids or self.correlation_id)
 
     def has_error(self, column: str = "last_error") -> Q:
-        """Return the filter for ``error``."""
-        if self.is_for_undo and self.error.startswith("discarded: "):
-            return Q((f"{column}__iendswith", self.error))
-        if self.is_for_undo:
+        """Return the filter for ``error``. Only the tables with a ``last_error`` store a discard's reason."""
+        reason = self.error.removeprefix(LABEL)
+        if not self.is_for_undo:
+            in_error = Q((f"{column}__icontains", self.error))
+            in_reason = Q(discard_reason__icontains=reason)
+        else:
             words = rf"(?<!\w){re.escape(self.error)}(?!\w)"
-            in_error = rf"(^|\n)(?!discarded: )[^\n]*{words}"
+            in_error = Q((f"{column}__iregex", words))
             # In a reason, "OPS-7.2" is one word.
-            in_last_line = rf"(?<!\w[.-]){words}(?![.-]\w)[^\n]*$"
-            return Q((f"{column}__iregex", f"{in_error}|{in_last_line}"))
-        return Q((f"{column}__icontains", self.error))
+            in_reason = Q(discard_reason__iregex=rf"(?<!\w[.-]){words}(?![.-]\w)")
+            if reason != self.error:
+                in_reason = Q(discard_reason__iexact=reason)
+        return in_error | in_reason if column == "last_error" else in_error
 
     def listed_deliveries(self, ids: Collection[UUID], paused: Paused) -> QuerySet[Any]:
         """Return the deliveries of these messages for ``listed_among()``, if they match ``error``."""
@@ -537,18 +541,18 @@ class Selection:
         if is_tried or state is MessageState.RETRYING:
             # A postponed message may have no attempts. It is then among those that are not due yet.
             # The ranges must not overlap, or a search would find a message twice.
-            not_due = pending.filter(attempts=0, available_at__gt=DatabaseNow())
+            not_due = pending.filter(IS_DUE_LATER, attempts=0)
             if not is_tried:
                 not_due = not_due.filter(WAITS_FOR_OUTAGE)
             return [IndexRows(not_due, MessageState.READY.index_order, is_by_id=False), tried]
         if state is MessageState.IN_FLIGHT:
             return [tried]
         if state is MessageState.READY:
-            pending = pending.filter(available_at__lte=DatabaseNow())
+            pending = pending.filter(IS_DUE)
         elif state is MessageState.PAUSED:
             pending = pending.paused()
         elif state is MessageState.SCHEDULED:
-            pending = pending.filter(available_at__gt=DatabaseNow())
+            pending = pending.filter(IS_DUE_LATER)
         return [IndexRows(pending, MessageState.READY.index_order, is_by_id=False)]
 
 

@@ -15,7 +15,6 @@ from django_outbox.causes import OUTAGE_CAUSES, UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.features import uses_sql
-from django_outbox.databases.parking import is_parked_time
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.monitoring import figures
 
@@ -64,7 +63,7 @@ class MessageState(TextChoices):
         # Attempted messages are few and are usually due later than the other pending messages. The
         # index on the due time would have to scan all the others first.
         is_tried = self in (MessageState.RETRYING, MessageState.IN_FLIGHT)
-        return ("aggregate_type", "aggregate_id") if is_tried else ("available_at",)
+        return ("aggregate_type", "aggregate_id") if is_tried else ("is_paused", "available_at")
 
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
         """Filter ``messages`` to those that are in this state."""
@@ -112,7 +111,7 @@ def state_of(message: OutboxMessage) -> MessageState:
     clock = message.clock  # type: ignore[attr-defined]  # annotated
     if message.lease_expires_at is not None and message.lease_expires_at > clock:
         return MessageState.IN_FLIGHT
-    if is_parked_time(message.available_at):
+    if message.is_paused:
         return MessageState.PAUSED
     if message.kind not in outbox_settings().relayed_kinds:
         return MessageState.OTHER_KIND
@@ -150,7 +149,7 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> f
     if not message.aggregate_id:
         return None
     # Pending messages are indexed by their due time, but not by their aggregate.
-    first = messages.pending().order_by("available_at", "id")[: COUNTED_AMONG + 1]
+    first = messages.pending().order_by("is_paused", "available_at", "id")[: COUNTED_AMONG + 1]
     later = Q(
         aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id, id__gt=message.pk
     )

@@ -23,7 +23,6 @@ from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, in
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import alias_for
 from django_outbox.databases.clock import as_utc
-from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
@@ -259,7 +258,7 @@ def reason_of(delivery: Delivery, *, is_retrying: bool) -> str:
     """Return a delivery's last error. One that an outage has held back before its first attempt has none."""
     if is_retrying and not delivery.last_error and delivery.last_cause in OUTAGE_CAUSES:
         return str(_("waits for an outage to end"))
-    return delivery.last_error
+    return delivery.error_and_reason
 
 
 def running_time(delivery: Delivery) -> timedelta | None:
@@ -312,7 +311,7 @@ def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
     elif is_postponed(row):
         progress = Progress.POSTPONED
     is_due = progress in (Progress.WAITING, Progress.RETRYING, Progress.POSTPONED)
-    due = row.available_at if is_due and not is_parked_time(row.available_at) else None
+    due = row.available_at if is_due else None
     return Receiver(kind, name, progress, row.published_at, due, row.attempts)
 
 

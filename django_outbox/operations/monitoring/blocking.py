@@ -11,7 +11,6 @@ from django.db.models import Count, Exists, Func, IntegerField, OuterRef, Q, Que
 
 from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import Ordering
 from django_outbox.models import Delivery, DeliveryStatus, IsBlocked, OutboxMessage
@@ -87,7 +86,7 @@ def _in_outbox(alias: str) -> Iterator[BlockingLetter]:
     latest = messages.dead().exclude(aggregate_id="").order_by("-published_at", "-id")
     columns = ("aggregate_type", "aggregate_id", "topic")
     dead = list(latest.values_list(*columns, "message_id", "last_cause")[:_LETTERS])
-    pending = messages.pending().filter(kind__in=routes.kinds).exclude(is_parked()).order_by()
+    pending = messages.pending().filter(kind__in=routes.kinds, is_paused=False).order_by()
     # A new message behind a dead one needs no lookup, and there may be very many.
     blocked = pending.filter(
         Q(attempts=0) | Q(IsBlocked()), aggregate_id__in={row[1] for row in dead}

@@ -23,12 +23,14 @@ from django_outbox.consumers.history.figures import (
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
-from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.operations.messages.task_names import configured_task_consumers
 from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row
 from django_outbox.operations.monitoring.figures import Count
@@ -62,7 +64,7 @@ def measure(alias: str) -> dict[Series, Figures]:
     if not is_idle:
         among = _ids_if_few(alias, deliveries)
         stats = replace(stats, tallies=count_deliveries(database=alias, among=among))
-        is_due = Q(available_at__lte=DatabaseNow()) if due_ids is None else Q(id__in=due_ids)
+        is_due = IS_DUE if due_ids is None else Q(id__in=due_ids)
         stats = with_calls_in_outbox(stats, alias, is_due)
     stats = replace(stats, consumers=consumer_processes(alias))
     try:
@@ -88,10 +90,11 @@ def _unfinished(alias: str) -> list[QuerySet[Any]]:
     ]
     if uses_sql(connections[alias]):
         deliveries = Delivery.objects.using(alias)
-        lanes = ("destination_id", "queue", "niceness", "available_at")
         found += [
             deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at"),
-            deliveries.filter(status=DeliveryStatus.PENDING).order_by(*lanes),
+            deliveries.filter(status=DeliveryStatus.PENDING).order_by(
+                "destination_id", *LANE_ORDER
+            ),
         ]
     return [each.order_by() for each in found] if database_for(alias).reads_by_page else found
 

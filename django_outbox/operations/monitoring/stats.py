@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import connections, router
-from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
+from django.db.models import BooleanField, Case, Min, QuerySet, When
 from django.db.models import Count as CountOf
 from django.db.models.functions import Left
 
@@ -24,9 +24,9 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
-from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
+from django_outbox.databases.clock import as_moment, as_parameter
 from django_outbox.databases.outboxes import listed_aliases, other_listed
-from django_outbox.databases.parking import PARKED_FROM
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages.routing import MAIL, Kind, TopicSelection
@@ -86,10 +86,9 @@ def count_messages(
         if state not in (MessageState.BLOCKED, MessageState.OTHER_KIND)
     }
     states["outage"] = waiting_for_outage(messages)
-    waiting = messages.pending().order_by("available_at", "id")
+    waiting = messages.pending().order_by("is_paused", "available_at", "id")
     if has_pauses:
-        before = Q(available_at__lt=as_parameter(PARKED_FROM, connections[messages.db]))
-        waiting, states["scheduled"] = waiting.filter(before), states["scheduled"].filter(before)
+        waiting = waiting.filter(is_paused=False)
     kinds = outbox_settings().relayed_kinds
     is_other = Case(When(kind__in=kinds, then=False), default=True, output_field=BooleanField())
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
@@ -123,7 +122,7 @@ def count_messages(
     # Almost all due pending messages were never attempted, but the query planner does not know that
     # and would underestimate a backlog. So estimate the due messages without the attempts
     # condition.
-    due = messages.pending().filter(available_at__lte=DatabaseNow())
+    due = messages.pending().filter(IS_DUE)
     states["ready"] = due.relayed() if other_kind else due
     large = {name: states[name] for name, count in counts.items() if count.number > COUNTED}
     counts |= dict.fromkeys(large, Count(COUNTED, is_estimate=True))
@@ -230,7 +229,6 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
     )
     merged: dict[tuple[str, str], FailureGroup] = {}
     for (head, topic, cause), count, oldest, looked_at in groups:
-        # Only the first line is the error. Further lines contain reasons that operators entered.
         error = head.partition("\n")[0].strip()
         since = as_moment(oldest, connection)
         if known := merged.get((error, topic)):

@@ -37,6 +37,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS
@@ -46,6 +47,7 @@ from django_outbox.models import (
     Destination,
     DestinationKind,
 )
+from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
@@ -342,7 +344,7 @@ def _joined(*namesakes: Tallies) -> Tallies:
 
 
 def _in_index_order(deliveries: _Rows, status: str) -> _Rows:
-    order = ("id",) if status == DeliveryStatus.DEAD else ("queue", "niceness", "available_at")
+    order = ("id",) if status == DeliveryStatus.DEAD else LANE_ORDER
     return deliveries.filter(status=status).order_by(*order)
 
 
@@ -375,10 +377,11 @@ def _parts(
         return [exact.filter(id__in=among or [0])], []
     limited, large = [], []
     # Retries come after the backlog in the index, so they have a limit of their own.
-    by_time = [Q(available_at__lte=DatabaseNow()), Q(available_at__gt=DatabaseNow())]
     ranges = {
-        DeliveryStatus.PENDING.value: [Q(each, queue="", niceness=0) for each in by_time]
-        + [Q(queue__gt="")],
+        DeliveryStatus.PENDING.value: [
+            Q(each, queue="", niceness=0) for each in (IS_DUE, IS_DUE_LATER)
+        ]
+        + [Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
         DeliveryStatus.DEAD.value: [Q()],
     }
     for status, conditions in ranges.items():
@@ -456,7 +459,7 @@ def _described(
             When(is_started, then=Coalesce("last_attempted_at", "created_at")),
             When(State.PAUSED.condition, then="created_at"),
             in_grace_period(),
-            When(available_at__lte=DatabaseNow(), then=due_at),
+            When(IS_DUE, then=due_at),
             default=Coalesce("started_at", "created_at"),
         ),
     )

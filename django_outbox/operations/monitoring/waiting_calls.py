@@ -13,8 +13,8 @@ from django.db import connections
 from django.db.models import Case, Count, Min, Q, TextField, Value, When
 from django.db.models.fields.json import KT
 
-from django_outbox.databases.clock import DatabaseNow, as_moment
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases.clock import as_moment
+from django_outbox.databases.parking import IS_DUE
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import OutboxMessage
@@ -49,12 +49,11 @@ def with_calls_in_outbox(stats: Stats, alias: str, *among: Q) -> Stats:
 def _cohorts(
     alias: str, calls: Q, paused: TopicSelection, now: datetime
 ) -> Iterator[tuple[str, Cohort]]:
-    is_due = Q(available_at__lte=DatabaseNow())
     pending = OutboxMessage.objects.using(alias).pending()
-    rows = pending.filter(calls, Q(attempts=0) | is_parked()).annotate(
+    rows = pending.filter(calls, Q(attempts=0) | Q(is_paused=True)).annotate(
         state=Case(
-            When(is_due, then=Value(State.DUE.value)),
-            When(is_parked(), then=Value(State.PAUSED.value)),
+            When(IS_DUE, then=Value(State.DUE.value)),
+            When(is_paused=True, then=Value(State.PAUSED.value)),
             When(WAITS_FOR_OUTAGE, then=Value(State.RETRYING.value)),
             default=Value(State.POSTPONED.value),
         ),
@@ -62,7 +61,7 @@ def _cohorts(
             When(kind=Kind.DURABLE_TASK, then=KT("payload__queue_name")), output_field=TextField()
         ),
     )
-    since = Min(Case(When(is_due, then=due_in_outbox()), default="created_at"))
+    since = Min(Case(When(IS_DUE, then=due_in_outbox()), default="created_at"))
     groups = rows.values_list("topic", "queue", "state").annotate(number=Count("id"), since=since)
     for topic, queue, state, number, oldest in groups:
         in_topic = topic.removeprefix(f"{DJANGO_TASKS}.").removesuffix(f".{task_of(topic)}")

@@ -45,7 +45,9 @@ def _unmatched(stored: Pause) -> list[str]:
     messages = OutboxMessage.objects.using(stored._state.db)
     known = {each.topic for each in all_event_types()} | recent_topics(messages)
     known |= set(
-        messages.pending().order_by("available_at").values_list("topic", flat=True)[:RECENT]
+        messages.pending()
+        .order_by("is_paused", "available_at")
+        .values_list("topic", flat=True)[:RECENT]
     )
     # A pattern with wildcards would also match a misspelt topic.
     patterns = {pattern for each in all_consumers() for pattern in each.patterns}

@@ -13,7 +13,6 @@ from django.db.models.functions import Substr
 
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.deliveries.recovery.marks import note_for
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
 from django_outbox.operations.audit_trail import note_changes
@@ -153,8 +152,7 @@ class SelectedDeliveries:
                 note_changes(self.action.name, rows.values_list("message_id", "destination__name"))
                 if self.action is DISCARD:
                     recall_successes(rows)
-                    note = note_for(reason)
-                    changed = store.discard_replays(rows, note) + store.discard(rows, note)
+                    changed = store.discard_replays(rows, reason) + store.discard(rows, reason)
                 elif self.action is RESTORE:
                     changed = store.undo_discard(rows)
                 else:

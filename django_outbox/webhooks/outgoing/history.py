@@ -10,7 +10,6 @@ from django.db.models.functions import Coalesce, Greatest
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.parking import is_parked
 from django_outbox.models import Delivery, DeliveryStatus
 from django_outbox.webhooks.outgoing.endpoints import refuse_other_tenant
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint
@@ -61,7 +60,7 @@ def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
     refuse_other_tenant(endpoint)
     stored = ("message_id", "topic", "created_at", "attempts", "finished_at")
     due = Greatest("available_at", Coalesce("destination__not_before", "available_at"))
-    next_attempt = Case(When(_HAS_FAILED & ~is_parked(), then=due))
+    next_attempt = Case(When(_HAS_FAILED, is_paused=False, then=due))
     # After values(), an annotation may take the name of a column. Later filters then use the annotation.
     rows = _deliveries(endpoint).order_by("-id").values(*stored)
     shown: QuerySet[Any, Any] = rows.annotate(error=_ERROR, next_attempt_at=next_attempt)

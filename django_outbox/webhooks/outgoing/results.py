@@ -16,13 +16,13 @@ from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
 from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.health_events import announce
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.policy import GONE, Health, Result, health_after, next_delay
-from django_outbox.webhooks.outgoing.schedule import pending_deliveries
 from django_outbox.webhooks.outgoing.targets import Target
 
 #: The ``last_error`` of a delivery that a disabled endpoint missed.
@@ -86,13 +86,14 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> bool:
     database = store.database
     deliveries = Delivery.objects.using(database.alias)
     blocked = deliveries.blocked().filter(destination_id=endpoint_id, ordering_key__isnull=False)
+    pending = deliveries.filter(destination_id=endpoint_id, status=DeliveryStatus.PENDING)
 
     def write() -> bool:
         with database.transaction() as cursor:
             database.walk_indexes(cursor)
             ids = [
                 row_id
-                for rows in (blocked, pending_deliveries(endpoint_id).using(database.alias))
+                for rows in (blocked, pending.order_by(*LANE_ORDER))
                 for row_id in rows.values_list("id", flat=True)[:ROWS_PER_STATEMENT]
             ]
             return not ids or store.mark_dead(store.unlocked(ids), MISSED) > 0

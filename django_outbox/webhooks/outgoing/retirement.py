@@ -29,7 +29,6 @@ from django_outbox.databases import compat, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
-from django_outbox.databases.parking import is_parked
 from django_outbox.databases.rows import chunks
 from django_outbox.foundation.orm.tables import all_rows, has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
@@ -250,9 +249,9 @@ def _unpublished_events(alias: str, tenant: str) -> Iterator[list[Message]]:
         for topic in webhook_topics()
         if (route := routes.route_for(topic)) and not publishers.isdisjoint(route.publishers)
     ]
-    is_due = Q(available_at__lte=DatabaseNow()) | (Q(attempts__gt=0) & ~is_parked())
+    is_due = Q(available_at__lte=DatabaseNow()) | Q(attempts__gt=0)
     rows = OutboxMessage.objects.using(alias).order_by("id")
-    pending = rows.filter(is_due, status=Status.PENDING, topic__in=topics)
+    pending = rows.filter(is_due, status=Status.PENDING, is_paused=False, topic__in=topics)
     for chunk in chunks(list(pending.values_list("id", flat=True))):
         yield [
             Message(

@@ -38,15 +38,19 @@ _DISABLED: Final = Q(state=EndpointState.DISABLED)
 _DUE_NOW: Final = Case(When(due_at__lt=DatabaseNow(), then=F("due_at")), default=DatabaseNow())
 
 
-def pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
-    """Return an endpoint's pending deliveries, earliest due time first. Blocked ones are left out."""
+def _pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
+    """Return an endpoint's pending deliveries, earliest due time first. Blocked and parked ones are left out."""
     return Delivery.objects.filter(
-        destination_id=endpoint_id, status=DeliveryStatus.PENDING, queue="", niceness=0
+        destination_id=endpoint_id,
+        status=DeliveryStatus.PENDING,
+        is_paused=False,
+        queue="",
+        niceness=0,
     ).order_by("available_at")
 
 
 #: For a queryset of endpoints or destinations: when the first pending delivery is due.
-FIRST_DUE: Final = Subquery(pending_deliveries(OuterRef("pk")).values("available_at")[:1])
+FIRST_DUE: Final = Subquery(_pending_deliveries(OuterRef("pk")).values("available_at")[:1])
 _MAY_UNBLOCK: Final = Exists(
     Delivery.objects.filter(destination_id=OuterRef("pk"), may_unblock=True)
 )

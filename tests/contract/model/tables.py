@@ -9,7 +9,6 @@ from django.db.models import Case, Q, When
 
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.parking import is_parked
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from tests.contract.model.reference import DONE, ENDPOINT, OPEN, OUTBOX
 from tests.testapp.models import LedgerEntry
@@ -51,7 +50,7 @@ class Tables:
         self.numbers = {}
         """The number of each message, by its id."""
         leased = _flag(lease_expires_at__gt=DatabaseNow())
-        delayed = _flag(~is_parked(), available_at__gt=DatabaseNow())
+        delayed = _flag(available_at__gt=DatabaseNow())
         columns = ("message_id", "status", "attempts", "lease_token", leased, delayed)
         place = ("destination__kind", "destination__name")
         started = _flag(started_at__isnull=False)

@@ -99,7 +99,9 @@ def test_a_revoked_call_says_so_wherever_it_is(durable, browse):
     calls = in_outbox() + in_outbox(status="dead") + delivered() + delivered(status="dead")
     calls += delivered(status="discarded", last_cause="stopped")
     delivered(status="done"), delivered(status="dead", requeues=1)
-    OutboxMessage.objects.update(payload={"task": "shop.mail", "queue_name": "mail", "revoked": 1})
+    OutboxMessage.objects.update(
+        payload={"task": "shop.mail", "queue_name": "mail"}, revoked_at=timezone.now()
+    )
     found = [each.summary for each in listing().result_list]
     assert [each.state for each in found] == ["dead", "handled", *["revoked"] * 5]
     assert {each.queue for each in found} == {"mail"}

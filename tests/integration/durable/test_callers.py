@@ -205,7 +205,7 @@ def test_a_call_can_be_revoked_in_any_transaction(durable, task, block, caplog):
     with block():
         result.revoke()
     is_possible = connection.vendor != "sqlite" or block is transaction.atomic
-    assert ("revoked" in OutboxMessage.objects.get().payload) == is_possible
+    assert bool(OutboxMessage.objects.get().revoked_at) == is_possible
     assert len(events(caplog, "revoke_failed")) == (not is_possible)
 
 
@@ -265,7 +265,7 @@ def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog
     with transaction.atomic():
         earlier.revoke()
         from_async(durable.app.control.revoke, [earlier.id, other.id])
-        assert OutboxMessage.objects.get(correlation_id=other.id).payload["revoked"]
+        assert OutboxMessage.objects.get(correlation_id=other.id).revoked_at
         send_with_key(task.s(1), Unique("once"))
         transaction.set_rollback(True)
         earlier.revoke()

@@ -7,7 +7,6 @@ from django.utils import timezone
 from django_outbox.admin import deliveries
 from django_outbox.admin.badges import shown_state
 from django_outbox.contrib.celery import cancel_task
-from django_outbox.deliveries.recovery.marks import CANCELLED
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages import search
@@ -46,7 +45,7 @@ def calls(durable):
         "handled": delivered(status="done"),
         "expired": delivered(status="discarded", last_cause="expired"),
         "stopped": delivered(status="discarded", last_cause="stopped"),
-        "discarded": in_outbox(status="discarded", last_error=CANCELLED),
+        "discarded": in_outbox(status="discarded", last_cause="cancelled"),
     }
 
 

@@ -11,7 +11,6 @@ from django_outbox.celery_workers import keeper
 from django_outbox.consumers.inbox import inbox_row
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import read_clock
-from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries import gate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.envelopes import ENVELOPE
@@ -131,6 +130,6 @@ def test_ended_leases_are_found_at_both_ends_of_a_backlog(database):
 @on_every_database
 def test_a_parked_call_whose_pause_is_gone_is_found_behind_a_backlog(durable, worker):
     delivered(queue=durable.shop.queue, offered_at=in_seconds(0))
-    delivered(queue=durable.shop.queue, available_at=read_clock("default") + SHIFT - HOUR)
+    delivered(queue=durable.shop.queue, available_at=read_clock("default") - HOUR, is_paused=True)
     worker.search()
     assert sent(durable).count(ENVELOPE) == 1

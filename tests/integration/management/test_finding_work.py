@@ -11,7 +11,6 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import cancel, enqueue
-from django_outbox.deliveries.recovery.marks import REVOKED
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import (
     Delivery,
@@ -187,7 +186,7 @@ def test_the_line_counts_the_dead_letters_on_a_broker(plant, filters, counted):
 
 def test_the_line_counts_no_call_that_its_command_leaves_out(durable):
     [revoked], _ = delivered(status="dead"), delivered(status="dead")
-    OutboxMessage.objects.filter(pk=revoked.pk).update(payload={**revoked.payload, REVOKED: 1})
+    OutboxMessage.objects.filter(pk=revoked.pk).update(revoked_at=timezone.now())
     said = run("outbox_requeue", "--all")
     assert "not included: 1 message among" in said
     assert "Requeued 1 " in run(*suggested(said))

@@ -8,7 +8,6 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_outbox.databases.parking import shifted
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import figures
@@ -46,8 +45,7 @@ def test_each_state_has_a_count_an_age_and_a_list():
     deliver(number=3, status="blocked", ordering_key=1, available_at=now - 3 * HOUR)
     deliver(number=4, attempts=1, available_at=later, started_at=now - 4 * HOUR)
     deliver(number=5, available_at=later, started_at=now - 5 * HOUR)
-    parked = deliver(number=6, created_at=now - 6 * HOUR)
-    parked.update(available_at=shifted(parked.db, parks=True))
+    deliver(number=6, created_at=now - 6 * HOUR, is_paused=True)
     deliver(number=7, status="dead", finished_at=now - 7 * HOUR)
     deliver(status="done")
     deliver("other")

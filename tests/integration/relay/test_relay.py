@@ -18,7 +18,6 @@ from django_outbox import enqueue, signals
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.databases.clock import DatabaseNow, read_clock
-from django_outbox.databases.lifecycle import ALONE
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage, RelayProcess, Status
@@ -254,7 +253,7 @@ def test_a_relay_that_lost_its_lease_does_not_overwrite_the_other_relays_outcome
     slow = relay_to(ScriptedPublisher(while_another_takes_over))
     assert slow.run_once() == Totals(claimed=1, lost=1)
     row.refresh_from_db()
-    assert (row.status, row.attempts, row.last_error) == (Status.PUBLISHED, 1, ALONE)
+    assert (row.status, row.attempts, row.last_attempt) == (Status.PUBLISHED, 1, "alone")
     assert lost == [(1, [row.message_id])]
 
 
