@@ -41,12 +41,10 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import (
     AuditEntry,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessageQuerySet,
     Status,
@@ -63,6 +61,7 @@ from django_outbox.operations.messages.changes import (
     Changed,
 )
 from django_outbox.operations.messages.deliveries import applies_to
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.forgotten import ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
@@ -254,7 +253,7 @@ def _unfinished(keys: dict[UUID, int]) -> dict[int, str]:
     return {
         pk: f"{keys[message_id]}-{destination_id}"
         for pk, message_id, destination_id, status in found
-        if status != DeliveryStatus.DONE
+        if status != Status.DONE
     }
 
 

@@ -31,9 +31,8 @@ from django_outbox.admin.tabs import Tab
 from django_outbox.causes import Cause
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import form_problem
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
+from django_outbox.models import Delivery, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.messages import counts, delivery_lists
 from django_outbox.operations.messages.delivery_lists import (
@@ -42,6 +41,7 @@ from django_outbox.operations.messages.delivery_lists import (
     DeliveryList,
     blockers_of,
 )
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
 from django_outbox.operations.messages.outcomes import MessageOutcome, has_delivery, has_outcomes
 from django_outbox.operations.messages.selection import Selection
@@ -289,7 +289,7 @@ def _lines(
     """Return the rows of one page: its deliveries, followed by its calls that have none."""
     short = cells.short_ids(each.message_id for each in (*found, *calls))
     blocking = blockers(links, found)
-    waiting = _waiting_for([each for each in found if each.status == DeliveryStatus.DEAD])
+    waiting = _waiting_for([each for each in found if each.status == Status.DEAD])
     events = events_of(admin, links.request, (each.message_id for each in found))
     queue = "" if _has_calls(step) else queue_of_destination(step.kind, step.name)
     # In the list's own query, the database could compute these annotations for the whole backlog.

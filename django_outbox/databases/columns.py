@@ -37,12 +37,23 @@ def exact_collation(connection: BaseDatabaseWrapper) -> str:
 
 
 class Status(TextChoices):
-    """The status of a message. A message in flight is pending and has a lease."""
+    """The stored status of a message or a delivery. Only their ``lifecycle`` modules change it."""
 
     PENDING = "pending", _("pending")
+    """Due now or later, paused, or leased by a relay or a worker."""
+    BLOCKED = "blocked", _("blocked")
+    """The delivery waits for an earlier one of the same aggregate to the same destination."""
     PUBLISHED = "published", _("published")
+    """The message has been handed to a broker, or has got its deliveries."""
+    DONE = "done", _("done")
+    """The delivery has succeeded."""
     DEAD = "dead", _("dead")
     DISCARDED = "discarded", _("discarded")
+
+
+#: The statuses that each of the two tables can have.
+MESSAGE_STATUSES = (Status.PENDING, Status.PUBLISHED, Status.DEAD, Status.DISCARDED)
+DELIVERY_STATUSES = (Status.PENDING, Status.BLOCKED, Status.DONE, Status.DEAD, Status.DISCARDED)
 
 
 class LastAttempt(TextChoices):

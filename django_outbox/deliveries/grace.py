@@ -17,7 +17,7 @@ from django.db.models import Q, QuerySet
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.store import DeliveryStore, Lane
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 
 #: The seconds that a worker gets to renew a lease that has been seen to have ended. On a busy
 #: machine, a worker needs several seconds to connect again.
@@ -51,7 +51,7 @@ class EndedLeases:
     def take_over(self) -> bool:
         """Mark the unrenewed deliveries as interrupted, and return whether there were any."""
         keys = {key for key in self.found.values() if key is not None}
-        in_same_batch = Q(self.lane.condition, ordering_key__in=keys, status=DeliveryStatus.BLOCKED)
+        in_same_batch = Q(self.lane.condition, ordering_key__in=keys, status=Status.BLOCKED)
         self._store.take_over(self._ended().filter(in_same_batch))
         return self._store.take_over(self.unrenewed()) > 0
 

@@ -19,13 +19,7 @@ from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.messages import Message
-from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
-    Destination,
-    DestinationKind,
-    OutboxMessage,
-)
+from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
 
 #: The most ids that a handover keeps in memory.
 _LISTED_ROWS: Final = 200_000
@@ -124,7 +118,7 @@ class Handover:
         deliveries = Delivery.objects.using(self._alias).filter(self._store.database.has_pk_in(ids))
         with self._store.timed_transaction():
             found = deliveries.values_list("id", "message_id", "status")
-            by_id = {pk: key for pk, key, status in found if status == DeliveryStatus.PENDING}
+            by_id = {pk: key for pk, key, status in found if status == Status.PENDING}
             rows = OutboxMessage.objects.using(self._alias).filter(message_id__in=by_id.values())
             messages = {message.id: message for message in messages_of(rows.order_by())}
         return {pk: messages.get(key) for pk, key in by_id.items()}

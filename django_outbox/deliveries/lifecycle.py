@@ -41,7 +41,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from enum import StrEnum, auto
 from functools import partial
 from heapq import merge
 from time import sleep
@@ -52,7 +51,6 @@ from django.db import Error as DatabaseError
 from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
-    CharField,
     F,
     OuterRef,
     Q,
@@ -62,13 +60,15 @@ from django.db.models import (
 )
 from django.db.models.functions import Coalesce
 
-from django_outbox.causes import CANCELLING_CAUSES, OUTAGE_CAUSES, Cause
+from django_outbox.causes import CANCELLING_CAUSES, Cause
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.discards import stored_reason
-from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
+from django_outbox.databases.parking import IS_DUE_LATER
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
+from django_outbox.deliveries import conditions
+from django_outbox.deliveries.conditions import OPEN, OPEN_STATUSES, UNLEASED
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
@@ -76,20 +76,16 @@ from django_outbox.foundation.logs.text import storable_text
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
-from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
+from django_outbox.models import Delivery, Outage, OutboxMessage, Quota, Status
 from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.models.paused import is_movable, lock_matching, locked_ids, locked_pauses
 
-# The states.
+# Filters that several changes share.
 
-_OPEN_STATUSES: Final = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
-_OPEN: Final = Q(status__in=_OPEN_STATUSES)
-_LEASED: Final = Q(lease_expires_at__gt=DatabaseNow())
-_FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
-_NEVER_STARTED: Final = _OPEN & Q(started_at=None)
-_NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
+_NEVER_STARTED: Final = OPEN & Q(started_at=None)
+_NOT_RUNNING: Final = OPEN & (Q(is_running=False) | UNLEASED)
 _TO_STOP: Final = Q(stop_requested_at__isnull=False)
-_MOVABLE: Final = Q(_FREE, is_paused=False, status=DeliveryStatus.PENDING)
+_MOVABLE: Final = Q(UNLEASED, is_paused=False, status=Status.PENDING)
 _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
 #: A filter for the deliveries that are postponed because a worker did not know their task.
 WAITS_FOR_CODE: Final = Q(
@@ -98,56 +94,10 @@ WAITS_FOR_CODE: Final = Q(
     unroutable_since__isnull=False,
     available_at__gt=DatabaseNow(),
 )
-#: The wait for an outage uses no attempt, but nobody has scheduled it.
-_WILL_BE_RETRIED: Final = Q(attempts__gt=0) | Q(last_cause__in=[it.value for it in OUTAGE_CAUSES])
-_BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+_BLOCKING: Final = Q(status=Status.DEAD, blocks_when_dead=True)
 
 #: The ``last_error`` of a delivery that an operator has stopped.
 STOPPED: Final = "stopped by an operator"
-
-
-class State(StrEnum):
-    """The state of a delivery. Each delivery is in exactly one, according to the database's clock."""
-
-    BLOCKED = auto()
-    """It waits for an earlier delivery of its aggregate."""
-    PAUSED = auto()
-    """It would be due, but a loop has found that its topic is paused."""
-    DUE = auto()
-    CLAIMED = auto()
-    STARTED = auto()
-    RETRYING = auto()
-    """It is due later, and has used at least one attempt or waits for the end of an outage."""
-    POSTPONED = auto()
-    """It is due later for any other reason."""
-    DONE = auto()
-    DEAD = auto()
-    DISCARDED = auto()
-
-    @property
-    def condition(self) -> Q:
-        """Return a filter for the deliveries in this state."""
-        pending = Q(_FREE, status=DeliveryStatus.PENDING)
-        match self:
-            case State.BLOCKED:
-                return Q(_FREE, status=DeliveryStatus.BLOCKED)
-            case State.PAUSED:
-                return Q(pending, is_paused=True)
-            case State.DUE:
-                return pending & IS_DUE
-            case State.CLAIMED | State.STARTED:
-                return Q(_OPEN, _LEASED, is_running=self is State.STARTED)
-            case State.RETRYING | State.POSTPONED:
-                reason = _WILL_BE_RETRIED if self is State.RETRYING else ~_WILL_BE_RETRIED
-                return Q(pending, IS_DUE_LATER, reason)
-            case _:
-                return Q(status=self.value)
-
-    @classmethod
-    def among(cls, *states: State, default: str = "") -> Case:
-        """Return an expression for a delivery's state, or ``default`` if it is not one of these."""
-        cases = [When(state.condition, then=Value(state.value)) for state in states]
-        return Case(*cases, default=Value(str(default)), output_field=CharField())
 
 
 _HAS_RETRY = Q(last_attempted_at__isnull=False, available_at__gt=F("last_attempted_at"))
@@ -157,12 +107,12 @@ WAS_WAITING = Q(started_at=None, attempts=0) | _HAS_RETRY
 
 def is_discardable() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.discard()`` changes."""
-    return may(Verb.DISCARD, Delivery) & ~State.DISCARDED.condition
+    return may(Verb.DISCARD, Delivery) & ~conditions.DISCARDED
 
 
 def is_waiting_for_retry() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.retry_now()`` changes."""
-    return State.RETRYING.condition | State.POSTPONED.condition
+    return conditions.RETRYING | conditions.POSTPONED
 
 
 def concerned_by(outage: Outage) -> Q:
@@ -173,7 +123,7 @@ def concerned_by(outage: Outage) -> Q:
 
 def may_be_probed() -> Q:
     """Return a filter for the deliveries from which an outage's next probe is chosen."""
-    return _HELD_BACK | State.DUE.condition
+    return _HELD_BACK | conditions.DUE
 
 
 def may_be_pruned() -> Q:
@@ -383,8 +333,8 @@ _DUE_NOW: Final = {
 _RESUMED: Final = {
     **_DUE_NOW,
     "status": Case(
-        When(ordering_key=None, then=Value(DeliveryStatus.PENDING.value)),
-        default=Value(DeliveryStatus.BLOCKED.value),
+        When(ordering_key=None, then=Value(Status.PENDING.value)),
+        default=Value(Status.BLOCKED.value),
     ),
     **_CLEARED,
     "finished_at": None,
@@ -403,7 +353,7 @@ _REQUEUED: Final = {
     ),
 }
 #: When a delivery has last succeeded, even if it has been replayed since. It is NULL for never.
-LAST_SUCCESS: Final = Case(When(State.DONE.condition, then="finished_at"), default="succeeded_at")
+LAST_SUCCESS: Final = Case(When(conditions.DONE, then="finished_at"), default="succeeded_at")
 
 
 class Lifecycle(DeliveryTable):
@@ -458,7 +408,7 @@ class Lifecycle(DeliveryTable):
             self.lock_destinations(cursor, {*destination_ids, *consumer_ids})
             locked = self._rows.filter(self.database.has_pk_in(list(waiting))).select_for_update()
             statuses = sorted(locked.values_list("id", "status"))
-            taken = [pk for pk, status in statuses if status == DeliveryStatus.PENDING]
+            taken = [pk for pk, status in statuses if status == Status.PENDING]
             self._rows.filter(self.database.has_pk_in(taken)).only("id").delete()
             self.insert([row for pk in taken for row in waiting[pk]])
 
@@ -475,7 +425,7 @@ class Lifecycle(DeliveryTable):
         dead = self._rows.filter(_BLOCKING, pk=placeholder.pk)
         behind = deliveries.filter(
             _NEVER_STARTED,
-            status=DeliveryStatus.BLOCKED,
+            status=Status.BLOCKED,
             destination_id=placeholder.destination_id,
             ordering_key=placeholder.ordering_key,
             id__gt=placeholder.pk,
@@ -538,7 +488,7 @@ class Lifecycle(DeliveryTable):
         messages = OutboxMessage.objects.using(self.database.alias).select_for_update()
         for chunk in chunks(sorted(place.message_pk for place in places)):
             list(messages.filter(self.database.has_pk_in(chunk)).order_by("id").values_list("id"))
-        is_idle = Case(When(_OPEN & ~_NOT_RUNNING | State.DONE.condition, then=False), default=True)
+        is_idle = Case(When(OPEN & ~_NOT_RUNNING | conditions.DONE, then=False), default=True)
         idle: set[int] = set()
         for chunk in chunks(sorted(place.id for place in places)):
             rows = self._rows.filter(self.database.has_pk_in(chunk)).select_for_update()
@@ -618,9 +568,7 @@ class Lifecycle(DeliveryTable):
             for pk in idle.values_list("id", flat=True):
                 del later[pk]
             idle.filter(is_running=True).update(was_interrupted=True)
-            idle.update(
-                **_UNCLAIMED, status=DeliveryStatus.BLOCKED, available_at=due, is_paused=False
-            )
+            idle.update(**_UNCLAIMED, status=Status.BLOCKED, available_at=due, is_paused=False)
         last_busy = {key: pk for pk, key in sorted(later.items())}
         return {pk for pk, key in requeued.items() if pk < last_busy.get(key, 0)}
 
@@ -751,13 +699,13 @@ class Lifecycle(DeliveryTable):
         Another worker may have taken it for interrupted, and an operator could then requeue it.
         Return whether it was changed.
         """
-        values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
+        values = {**_ENDED, "status": Status.DONE, "last_error": "", "last_cause": ""}
         rows = self._rows.filter(pk=delivery.id)
-        return self._update(rows, _OPEN | State.DEAD.condition, values) > 0
+        return self._update(rows, OPEN | conditions.DEAD, values) > 0
 
     def note_expected(self, delivery: ClaimedDelivery, error: str) -> None:
         """Record that a done call has ended with an exception which its task expects."""
-        done = self._rows.filter(State.DONE.condition, pk=delivery.id)
+        done = self._rows.filter(conditions.DONE, pk=delivery.id)
         done.update(last_error=error, last_cause=Cause.EXPECTED.value)
 
     def change_lane(self, delivery: ClaimedDelivery, queue: str, niceness: int) -> None:
@@ -797,7 +745,7 @@ class Lifecycle(DeliveryTable):
     def end(
         self,
         delivery: ClaimedDelivery,
-        status: DeliveryStatus,
+        status: Status,
         attempts: int,
         reason: str,
         cause: str = "",
@@ -823,7 +771,7 @@ class Lifecycle(DeliveryTable):
         if rows.exists():  # A locking read of a missing row would lock a gap on MySQL.
             earlier = rows.select_for_update().first()
         if earlier:
-            if earlier.status not in (DeliveryStatus.DONE, DeliveryStatus.DISCARDED):
+            if earlier.status not in (Status.DONE, Status.DISCARDED):
                 owed = [*(earlier.give_ups or ()), *owed]
             rows.update(**_REQUEUED, give_ups=owed)
         else:
@@ -843,7 +791,7 @@ class Lifecycle(DeliveryTable):
 
         The mark of the start is removed, and no attempt is counted.
         """
-        params = (False, False, 0, reason, Cause.EXPIRED.value, DeliveryStatus.DISCARDED.value)
+        params = (False, False, 0, reason, Cause.EXPIRED.value, Status.DISCARDED.value)
         self.database.retrying(lambda: self._change(_END, [delivery], *params))
 
     def _settle(self, sql: str, delivery: ClaimedDelivery, *params: Any) -> bool:
@@ -902,7 +850,7 @@ class Lifecycle(DeliveryTable):
     def take_over(self, deliveries: QuerySet[Delivery]) -> int:
         """Take started deliveries whose lease has ended from their workers, and mark them as interrupted."""
         values = {**_UNCLAIMED, "was_interrupted": True, "offered_at": None}
-        return len(self.update_unlocked(deliveries, Q(_FREE, is_running=True), **values))
+        return len(self.update_unlocked(deliveries, Q(UNLEASED, is_running=True), **values))
 
     def begin_report(self, delivery: ClaimedDelivery, *, stops: bool) -> bool:
         """Prepare a claimed call for a crash during the report of its failure. Return whether that worked.
@@ -1011,7 +959,7 @@ class Lifecycle(DeliveryTable):
 
     def parked(self, *, except_for: TopicSelection) -> QuerySet[Delivery]:
         """Return the parked deliveries, without those whose topic is in ``except_for``."""
-        rows = self._rows.filter(is_paused=True, status=DeliveryStatus.PENDING)
+        rows = self._rows.filter(is_paused=True, status=Status.PENDING)
         for pattern, _ in except_for.rules:
             rows = rows.exclude(topic__regex=pattern_regex(pattern))
         return rows.order_by("destination_id", *LANE_ORDER)
@@ -1042,13 +990,13 @@ class Lifecycle(DeliveryTable):
 
         Like ``park()``, one call inspects only the first 1,000 that match ``lane``.
         """
-        due = self._rows.filter(lane, State.DUE.condition).order_by("available_at", "id")
+        due = self._rows.filter(lane, conditions.DUE).order_by("available_at", "id")
 
         def divert() -> int:
             with self._transaction():
                 first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
                 ids = [pk for pk, row_topic in first if row_topic == topic]
-                rows = lock_matching(self._rows, ids, lane & State.DUE.condition)
+                rows = lock_matching(self._rows, ids, lane & conditions.DUE)
                 count = rows.update(niceness=F("niceness") + offset)
                 if count:
                     self.wake(ids)
@@ -1064,10 +1012,10 @@ class Lifecycle(DeliveryTable):
 
         One of them becomes due after ``probe_in``, in case no other delivery has been lined up.
         """
-        due = self._rows.filter(which, State.DUE.condition)
+        due = self._rows.filter(which, conditions.DUE)
         in_order = due.order_by("queue", "niceness", "available_at")
         ids = list(in_order.values_list("id", flat=True)[:ROWS_PER_STATEMENT])
-        count = self._move(ids, State.DUE.condition, HOLD)
+        count = self._move(ids, conditions.DUE, HOLD)
         self._move(ids[:1], _HELD_BACK, probe_in)
         return count
 
@@ -1110,7 +1058,7 @@ class Lifecycle(DeliveryTable):
 
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
         ids = list(held)
-        pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
+        pending = self._rows.filter(which, status=Status.PENDING)
         is_mixed = pending.filter(outage_failure__isnull=False, attempts__gt=0).exists()
         if is_mixed:
             ids.sort(key=lambda pk: abs(pk - succeeded))
@@ -1147,7 +1095,7 @@ class Lifecycle(DeliveryTable):
         """
         postponed = self.update_unlocked(
             deliveries,
-            Q(State.DUE.condition, is_running=False),
+            Q(conditions.DUE, is_running=False),
             **_UNCLAIMED,
             available_at=DatabaseNow() + delay,
             offered_at=None,
@@ -1179,9 +1127,9 @@ class Lifecycle(DeliveryTable):
         This includes claimed and discarded deliveries. ``reason`` and ``cause`` become their last error.
         If the message ``is_ordered``, the next ones of its aggregate are unblocked after the commit.
         """
-        rows = self._rows.filter(~State.DEAD.condition, started_at=None, message_id=message_id)
+        rows = self._rows.filter(~conditions.DEAD, started_at=None, message_id=message_id)
         count = rows.update(
-            **_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason, last_cause=cause.value
+            **_ENDED, status=Status.DISCARDED, last_error=reason, last_cause=cause.value
         )
 
         def unblock() -> None:
@@ -1197,10 +1145,8 @@ class Lifecycle(DeliveryTable):
 
         A loop that has claimed it loses its lease, and with it the message from before the revoke.
         """
-        self._update(deliveries, _NOT_RUNNING & ~State.DUE.condition, _DUE_NOW)
-        discarded = State.DISCARDED.condition & ~Q(
-            last_cause__in=(Cause.EXPIRED, *CANCELLING_CAUSES)
-        )
+        self._update(deliveries, _NOT_RUNNING & ~conditions.DUE, _DUE_NOW)
+        discarded = conditions.DISCARDED & ~Q(last_cause__in=(Cause.EXPIRED, *CANCELLING_CAUSES))
         self._update(deliveries, discarded, {"last_cause": Cause.STOPPED.value})
 
     # What operators do.
@@ -1211,7 +1157,7 @@ class Lifecycle(DeliveryTable):
         An ordered delivery is handled before the later deliveries of its aggregate. If one of them is
         running, it waits for the end of that attempt.
         """
-        ended = may(Verb.RESEND, Delivery) & ~State.DONE.condition
+        ended = may(Verb.RESEND, Delivery) & ~conditions.DONE
         return self._update(deliveries, ended, _REQUEUED, reopens=True)
 
     def undo_discard(self, deliveries: QuerySet[Delivery]) -> int:
@@ -1257,7 +1203,7 @@ class Lifecycle(DeliveryTable):
 
     def discard_replays(self, deliveries: QuerySet[Delivery], reason: str) -> int:
         """Mark the deliveries that ``discard()`` would change as done, if they had succeeded before."""
-        values = {**_ENDED, "status": DeliveryStatus.DONE, "finished_at": F("succeeded_at")}
+        values = {**_ENDED, "status": Status.DONE, "finished_at": F("succeeded_at")}
         values |= {"last_attempted_at": None, "last_error": "", "last_cause": ""}
         values["discard_reason"] = stored_reason(reason)
         return self._update(deliveries, is_discardable() & ~Q(succeeded_at=None), values)
@@ -1267,8 +1213,8 @@ class Lifecycle(DeliveryTable):
 
         Those that a relay is publishing are left to that relay.
         """
-        applies = _NOT_RUNNING | may(Verb.RESEND, Delivery) & ~State.DONE.condition
-        values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
+        applies = _NOT_RUNNING | may(Verb.RESEND, Delivery) & ~conditions.DONE
+        values = {**_ENDED, "status": Status.DONE, "last_error": "", "last_cause": ""}
         values["started_at"] = Coalesce("started_at", DatabaseNow())  # It is too late to cancel.
         return self._update(deliveries, applies, values)
 
@@ -1303,19 +1249,19 @@ class Lifecycle(DeliveryTable):
             default="last_cause",
         )
         # The cause comes first, because MySQL lets later assignments see earlier ones.
-        values = {"last_cause": cause, **_ENDED, "status": DeliveryStatus.DISCARDED}
+        values = {"last_cause": cause, **_ENDED, "status": Status.DISCARDED}
         values["discard_reason"] = stored_reason(reason)
         return self._update(deliveries, is_discardable(), values)
 
     def request_stop(self, deliveries: QuerySet[Delivery]) -> int:
         """Ask the workers to stop unfinished deliveries. They keep their leases."""
-        applies = may(Verb.STOP, Delivery) & _OPEN & ~_TO_STOP
+        applies = may(Verb.STOP, Delivery) & OPEN & ~_TO_STOP
         return self._update(deliveries, applies, {"stop_requested_at": DatabaseNow()})
 
     def end_stopped(self, deliveries: QuerySet[Delivery]) -> int:
         """Discard the deliveries that were asked to stop, and that no worker is running."""
         values = {"last_error": STOPPED, "last_cause": Cause.STOPPED.value}
-        values |= {**_ENDED, "status": DeliveryStatus.DISCARDED}
+        values |= {**_ENDED, "status": Status.DISCARDED}
         return self._update(deliveries, _NOT_RUNNING & _TO_STOP, values)
 
     def mark_dead(self, deliveries: QuerySet[Delivery], reason: str, cause: str = "") -> int:
@@ -1323,8 +1269,8 @@ class Lifecycle(DeliveryTable):
 
         A handler that is running loses its lease, so its transaction is rolled back.
         """
-        values = {"status": DeliveryStatus.DEAD, "last_error": reason, "last_cause": str(cause)}
-        return self._update(deliveries, _OPEN, {**_ENDED, **values})
+        values = {"status": Status.DEAD, "last_error": reason, "last_cause": str(cause)}
+        return self._update(deliveries, OPEN, {**_ENDED, **values})
 
     def stop_blocking(self, deliveries: QuerySet[Delivery]) -> int:
         """Let later deliveries of the same aggregates proceed, although these stay dead."""
@@ -1335,14 +1281,14 @@ class Lifecycle(DeliveryTable):
 
         A loop narrows a queryset with this, so that it does not wait. A transaction must be open.
         """
-        return lock_matching(self._rows, ids, _OPEN)
+        return lock_matching(self._rows, ids, OPEN)
 
     def delete(self, deliveries: QuerySet[Delivery]) -> int:
         """Delete done, dead and discarded deliveries. Those that a dead one blocked can proceed.
 
         Pruning must delete only deliveries that match ``may_be_pruned()``.
         """
-        return sum(map(self._delete, self._chunks(deliveries.filter(~_OPEN))))
+        return sum(map(self._delete, self._chunks(deliveries.filter(~OPEN))))
 
     def delete_by_id(self, ids: Sequence[int]) -> int:
         """Do the same as ``delete()`` for the deliveries with these ids."""
@@ -1371,7 +1317,7 @@ class Lifecycle(DeliveryTable):
                 finished = [
                     (pk, awaited)
                     for pk, status, awaited in locked.all()
-                    if status not in _OPEN_STATUSES
+                    if status not in OPEN_STATUSES
                 ]
                 ids = [pk for pk, awaited in finished if not awaited]
                 self._rows.filter(self.database.has_pk_in(ids)).only("id").delete()
@@ -1436,7 +1382,7 @@ def _blocked_among(rows: Iterable[tuple[int, int, Any, str]]) -> dict[int, tuple
     return {
         pk: (destination_id, ordering_key)
         for pk, destination_id, ordering_key, status in rows
-        if status == DeliveryStatus.BLOCKED
+        if status == Status.BLOCKED
     }
 
 

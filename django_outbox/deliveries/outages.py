@@ -27,7 +27,7 @@ from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, concerned_by, may_be_probed
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.models import Delivery, DeliveryStatus, Outage
+from django_outbox.models import Delivery, Outage, Status
 
 logger = get_logger("django_outbox.consumers")
 
@@ -197,7 +197,7 @@ class Services:
 
     def _pending(self, outage: Outage) -> QuerySet[Delivery]:
         rows = Delivery.objects.using(self._store.database.alias)
-        return rows.filter(concerned_by(outage), status=DeliveryStatus.PENDING)
+        return rows.filter(concerned_by(outage), status=Status.PENDING)
 
     def _take_probe(self, outage: Outage, now: datetime) -> bool:
         is_due = now >= self._moment(outage.probe_at)

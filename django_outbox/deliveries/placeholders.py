@@ -22,12 +22,12 @@ from django_outbox.deliveries.fan_out import new_deliveries, ordering_key_of
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
-from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
+from django_outbox.models import Delivery, Destination, DestinationKind, Status
 
 _REASON: Final = "it keeps the place of the dead letter {} of the queue {!r}, which was not stored"
 #: Filters for the placeholders among deliveries.
-IS_DEAD: Final = Q(status=DeliveryStatus.DEAD, last_cause=Cause.NOT_STORED.value)
-IS_DISCARDED: Final = Q(status=DeliveryStatus.DISCARDED, last_cause=Cause.NOT_STORED.value)
+IS_DEAD: Final = Q(status=Status.DEAD, last_cause=Cause.NOT_STORED.value)
+IS_DISCARDED: Final = Q(status=Status.DISCARDED, last_cause=Cause.NOT_STORED.value)
 
 
 class Letter(NamedTuple):

@@ -22,10 +22,10 @@ from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
-    DeliveryStatus,
     Destination,
     DestinationKind,
     OutboxMessage,
+    Status,
 )
 
 _IS_DURABLE = Q(topic__startswith=f"{DURABLE_TASKS}.")
@@ -97,7 +97,7 @@ def _clear(deliveries: DeliveryQuerySet) -> None:
     # Finished deliveries are created anew, so that they are in order with those that were pruned or never
     # existed. A dead one keeps its place, because later deliveries may be waiting for it. That of a durable
     # call is kept too, because its number of requeues decides about the call's expiry and revoke.
-    is_kept = Q(status=DeliveryStatus.DEAD) | _IS_DURABLE
+    is_kept = Q(status=Status.DEAD) | _IS_DURABLE
     store = store_for(deliveries.db)
     store.delete(deliveries.exclude(is_kept))
     store.reset(deliveries)

@@ -37,7 +37,7 @@ from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.models import DeliveryStatus, DestinationKind
+from django_outbox.models import DestinationKind, Status
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.tenants import current_tenant, in_served_outbox, tenant_of, unscoped
@@ -261,7 +261,7 @@ class DatabaseSource(Source):
         is_stored = False
         with suppress(DatabaseError):  # It is then released, and the next claim tries again.
             is_stored = self._store.end(
-                delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
+                delivery, Status.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
             )
         leased.state = _State.LOST
         self._settled(leased, is_stored=is_stored, blocks=False)
@@ -463,7 +463,7 @@ class DatabaseSource(Source):
         attempts = delivery.failures
         if is_attempt and item.cause not in UNKNOWN_CAUSES:
             attempts += 1
-        status = DeliveryStatus.DISCARDED if item.cause == Cause.STOPPED else DeliveryStatus.DEAD
+        status = Status.DISCARDED if item.cause == Cause.STOPPED else Status.DEAD
         end = partial(self._store.end, delivery, status, attempts, reason, item.cause)
 
         def end_and_react(destination_id: int) -> bool:

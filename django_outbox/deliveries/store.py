@@ -36,13 +36,7 @@ from django_outbox.messages.routing import (
     Kind,
     subscribes,
 )
-from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
-    Destination,
-    DestinationKind,
-    OutboxMessage,
-)
+from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
 
 #: The destination id, the task queue and the niceness of a lane.
 type LaneKey = tuple[int, str, int]
@@ -331,7 +325,7 @@ class DeliveryStore(Lifecycle):
 
     def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
         """Return the lane's pending, unparked deliveries from its ``due_since`` on, in their order."""
-        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING, is_paused=False)
+        rows = self._rows.filter(lane.condition, status=Status.PENDING, is_paused=False)
         if lane.due_since:
             since = as_parameter(_start_of(lane), self.database.connection)
             rows = rows.filter(available_at__gte=since)
@@ -458,7 +452,7 @@ class DeliveryStore(Lifecycle):
         an id below ``before`` count. The result leaves out the ordering keys that have no later one.
         """
         found = defaultdict[int, set[int]](set)
-        dead = self._rows.filter(destination_id=destination_id, status=DeliveryStatus.DEAD)
+        dead = self._rows.filter(destination_id=destination_id, status=Status.DEAD)
         of_keys: Any = dead.filter(ordering_key__in=message_pks).values_list("ordering_key", "id")
         for key, pk in of_keys:
             found[key].add(pk)

@@ -18,12 +18,12 @@ from django.db.models import Case, CharField, Value, When
 from django_outbox.databases import Database, outbox_alias
 from django_outbox.databases.clock import sql_of_now
 from django_outbox.databases.features import has_jsonb, uses_sql
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.table import Statement
 from django_outbox.django_tasks.compat import RUNNING
 from django_outbox.foundation.orm.inserting import on_conflict
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
+from django_outbox.models import Delivery, DestinationKind, Status, TaskRun
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
 UNKNOWN_WORKER = "unknown"
@@ -46,9 +46,9 @@ def delivery_of(message_id: UUID) -> Delivery | None:
     if not uses_sql(connections[alias]):
         return None
     status = Case(
-        When(status=DeliveryStatus.DONE, then=None),
-        When(status__in=[DeliveryStatus.DEAD, DeliveryStatus.DISCARDED], then=Value("FAILED")),
-        When(State.STARTED.condition, then=Value("RUNNING")),
+        When(status=Status.DONE, then=None),
+        When(status__in=[Status.DEAD, Status.DISCARDED], then=Value("FAILED")),
+        When(conditions.STARTED, then=Value("RUNNING")),
         default=Value("READY"),
         output_field=CharField(),
     )

@@ -41,7 +41,7 @@ from django_outbox.durable.steps import calls_before, stored_calls
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.orm.tenancy import UnknownTenant
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.producer import withdrawing
 
 #: The argument of Celery's command ``revoke`` that has the database's time, as a Unix time.
@@ -170,7 +170,7 @@ def _lock(
     own = Delivery.objects.using(database.alias).filter(message_id=message_id)
     delivery = next(iter(own), None)
     # A requeue must not miss this revoke. But a lock on a running call would hold up its worker.
-    if delivery and delivery.status in (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED):
+    if delivery and delivery.status in (Status.DEAD, Status.DISCARDED):
         delivery = next(iter(own.select_for_update()), None)
     requeued_at = delivery.requeued_at if delivery else None
     if message and message.payload.get(REVOKE_LIFTED):

@@ -21,7 +21,7 @@ from django_outbox.databases.features import has_jsonb
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.recovery.stages import HAS_REVOKE, Stage, in_stage
 from django_outbox.messages.routing import DURABLE_TASKS, Kind
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 
 #: The fields of the payload with the task ids of the later steps, and of those that are revoked.
 LATER_STEPS, REVOKED_STEPS = "later_steps", "revoked_steps"
@@ -107,7 +107,7 @@ def _look_up(task_ids: set[str], using: str) -> dict[UUID, set[str]]:
     calls = OutboxMessage.objects.using(using).filter(indexed, has_step)
     own = Delivery.objects.using(using).filter(message_id=OuterRef("message_id")).order_by()
     # For EXISTS, PostgreSQL may read all deliveries into a hash table.
-    unfinished = Subquery(own.exclude(status=DeliveryStatus.DONE).values("id")[:1])
+    unfinished = Subquery(own.exclude(status=Status.DONE).values("id")[:1])
     rows = calls.values_list("message_id", _LATER, "kind", "status", unfinished)
     return {
         message_id: task_ids.intersection(later)
@@ -151,8 +151,8 @@ def _search(task_ids: set[str], using: str) -> tuple[dict[UUID, set[str]], bool]
     ]
     parts += [
         deliveries.filter(status=each).order_by().values_list("message_id", of_call)
-        for each in DeliveryStatus
-        if each != DeliveryStatus.DONE
+        for each in Status
+        if each != Status.DONE
     ]
     found, is_complete = dict[UUID, set[str]](), True
     for part in parts:

@@ -42,7 +42,7 @@ from django_outbox.idempotency.calls import (
     stored_id,
 )
 from django_outbox.messages import Message, event_identity, original_id
-from django_outbox.models import CallState, Delivery, DeliveryStatus, ExternalCall, OutboxMessage
+from django_outbox.models import CallState, Delivery, ExternalCall, OutboxMessage, Status
 from django_outbox.tenants import current_tenant, scope_of, scoped_id
 
 _TIME_ORDERED: Final = 7
@@ -250,10 +250,10 @@ class _Search:
             destination = stored_consumers(outbox).filter(name=self._consumer)
             deliveries = Delivery.objects.using(outbox).filter(destination__in=destination)
             statuses = set(deliveries.filter(of_message).values_list("status", flat=True))
-            if current_context().consumer == self._consumer and DeliveryStatus.BLOCKED in statuses:
+            if current_context().consumer == self._consumer and Status.BLOCKED in statuses:
                 return False  # It may be waiting for the caller's message.
             if statuses:
-                return bool(statuses & {DeliveryStatus.PENDING, DeliveryStatus.BLOCKED})
+                return bool(statuses & {Status.PENDING, Status.BLOCKED})
         is_declared = is_registered(self._consumer)
         return is_declared and any(map(consumer_named(self._consumer).handles, topics))
 

@@ -4,7 +4,6 @@ from django_outbox.databases.columns import Status
 from django_outbox.models.deliveries import (
     Delivery,
     DeliveryQuerySet,
-    DeliveryStatus,
     Destination,
     DestinationKind,
     Outage,
@@ -82,7 +81,6 @@ __all__ = [
     "DeadLetterStatus",
     "Delivery",
     "DeliveryQuerySet",
-    "DeliveryStatus",
     "Destination",
     "DestinationKind",
     "ExternalCall",

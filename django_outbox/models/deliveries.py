@@ -9,9 +9,11 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import (
+    DELIVERY_STATUSES,
     ExactCharField,
     IndexedBooleanField,
     OptionalTextField,
+    Status,
     UnicodeTextField,
 )
 from django_outbox.databases.discards import with_reason
@@ -67,28 +69,12 @@ class Destination(models.Model):
         return self.kind == DestinationKind.CONSUMER and self.name in TASK_CONSUMERS
 
 
-class DeliveryStatus(models.TextChoices):
-    """The state of a delivery.
-
-    Change it only through ``django_outbox.deliveries.lifecycle``, which keeps the deliveries of each
-    aggregate in order.
-    """
-
-    PENDING = "pending", _("pending")
-    """Due, backing off, or claimed by a worker."""
-    BLOCKED = "blocked", _("blocked")
-    """Waits for an earlier delivery of the same aggregate to the same destination."""
-    DONE = "done", _("done")
-    DEAD = "dead", _("dead")
-    DISCARDED = "discarded", _("discarded")
-
-
 class DeliveryQuerySet(models.QuerySet["Delivery"]):
     """Deliveries by their state, according to the database's clock."""
 
     def open(self) -> DeliveryQuerySet:
         """Return the deliveries that have yet to be handled: pending or blocked."""
-        return self.filter(status__in=[DeliveryStatus.PENDING, DeliveryStatus.BLOCKED])
+        return self.filter(status__in=[Status.PENDING, Status.BLOCKED])
 
     def not_leased(self) -> DeliveryQuerySet:
         """Return the deliveries that no worker holds."""
@@ -99,7 +85,7 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
 
         Parked deliveries are left out, but new pauses and the destination's ``not_before`` are not checked.
         """
-        pending = self.filter(status=DeliveryStatus.PENDING)
+        pending = self.filter(status=Status.PENDING)
         return pending.not_leased().filter(IS_DUE)
 
     def running(self) -> DeliveryQuerySet:
@@ -108,19 +94,19 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
 
     def blocked(self) -> DeliveryQuerySet:
         """Return the deliveries that wait for an earlier one of their aggregate."""
-        return self.filter(status=DeliveryStatus.BLOCKED)
+        return self.filter(status=Status.BLOCKED)
 
     def done(self) -> DeliveryQuerySet:
         """Return the deliveries that were handled."""
-        return self.filter(status=DeliveryStatus.DONE)
+        return self.filter(status=Status.DONE)
 
     def dead(self) -> DeliveryQuerySet:
         """Return the deliveries that were rejected or have used up their attempts."""
-        return self.filter(status=DeliveryStatus.DEAD)
+        return self.filter(status=Status.DEAD)
 
     def discarded(self) -> DeliveryQuerySet:
         """Return the deliveries that were discarded or cancelled."""
-        return self.filter(status=DeliveryStatus.DISCARDED)
+        return self.filter(status=Status.DISCARDED)
 
 
 #: The order of one destination's pending deliveries in their index.
@@ -150,9 +136,9 @@ class Delivery(models.Model):
     status = models.CharField(
         _("status"),
         max_length=10,
-        choices=DeliveryStatus,
-        default=DeliveryStatus.PENDING,
-        db_default=DeliveryStatus.PENDING,
+        choices=[(each.value, each.label) for each in DELIVERY_STATUSES],
+        default=Status.PENDING,
+        db_default=Status.PENDING,
     )
     available_at = models.DateTimeField(_("due at"), db_default=DatabaseNow())
     # Set while a pause of its topic holds back the pending delivery.

@@ -18,6 +18,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import (
+    MESSAGE_STATUSES,
     ExactCharField,
     ExactJSONField,
     IndexedBooleanField,
@@ -178,7 +179,7 @@ class OutboxMessage(models.Model):
     status = models.CharField(
         _("status"),
         max_length=10,
-        choices=Status,
+        choices=[(each.value, each.label) for each in MESSAGE_STATUSES],
         default=Status.PENDING,
         db_default=Status.PENDING,
     )
@@ -351,7 +352,8 @@ class OutboxMessage(models.Model):
         ]
         constraints = [
             models.CheckConstraint(
-                name="django_outbox_status", condition=Q(status__in=[s.value for s in Status])
+                name="django_outbox_status",
+                condition=Q(status__in=[s.value for s in MESSAGE_STATUSES]),
             ),
             models.CheckConstraint(
                 name="django_outbox_lease_pair",

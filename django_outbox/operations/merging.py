@@ -29,7 +29,6 @@ from django_outbox.deliveries.destinations import (
     store_destinations,
     stored_consumers,
 )
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.renames import (
     common_patterns,
     declared_patterns,
@@ -56,6 +55,7 @@ from django_outbox.models import (
     StoredFailure,
 )
 from django_outbox.operations.messages.changes import id_chunks
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.sequences import merge_consumer
 from django_outbox.operations.stored_consumers import Stored, add, compared, remove, remove_patterns

@@ -44,7 +44,6 @@ from django_outbox.models import (
     CallState,
     ConsumerProcess,
     Delivery,
-    DeliveryStatus,
     ExternalCall,
     MessageKey,
     OutboxMessage,
@@ -80,9 +79,9 @@ _HELD_UP = timedelta(days=7)
 _STATUSES = {"published": Status.PUBLISHED, "discarded": Status.DISCARDED, "dead": Status.DEAD}
 #: The key of ``OUTBOX["RETENTION"]`` that applies to the deliveries with each status.
 _DELIVERY_STATUSES = {
-    "published": DeliveryStatus.DONE,
-    "discarded": DeliveryStatus.DISCARDED,
-    "dead": DeliveryStatus.DEAD,
+    "published": Status.DONE,
+    "discarded": Status.DISCARDED,
+    "dead": Status.DEAD,
 }
 #: If this many expired rows of a table must stay, calls with a limit inspect them only once in so many seconds.
 _MANY_KEPT, _REST = 250_000, 3600.0
@@ -398,7 +397,7 @@ def _expired_deliveries() -> Iterator[tuple[str, Q]]:
     for tasks, period in outbox_settings().retention.dead_tasks.items():
         regexes = map(pattern_regex, patterns_of_task(tasks, *TASK_CONSUMERS))
         topics = Q(*(("topic__regex", each) for each in regexes), _connector=Q.OR)
-        expired = Q(topics, status=DeliveryStatus.DEAD, finished_at__lt=DatabaseNow() - period)
+        expired = Q(topics, status=Status.DEAD, finished_at__lt=DatabaseNow() - period)
         yield f"dead {tasks}", expired
 
 
@@ -410,12 +409,10 @@ def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"))
     if messages.name == "dead":
         # Its finished deliveries are waiting for the message to be deleted first.
-        finished = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
+        finished = (Status.DONE, Status.DISCARDED)
         deliveries = deliveries.exclude(status__in=finished)
         if (age := outbox_settings().retention.dead) is not None:
-            deliveries = deliveries.exclude(
-                status=DeliveryStatus.DEAD, finished_at__lt=DatabaseNow() - age
-            )
+            deliveries = deliveries.exclude(status=Status.DEAD, finished_at__lt=DatabaseNow() - age)
     elif dry_run:
         for _, expired in _expired_deliveries():
             deliveries = deliveries.exclude(expired & may_be_pruned())

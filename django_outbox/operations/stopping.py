@@ -25,13 +25,13 @@ from django_outbox.consumers.registry import Mode, consumer_named
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.errors import is_locked_file
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
 from django_outbox.messages.routing import Kind
 from django_outbox.messages.task_kinds import task_kind
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
+from django_outbox.models import Delivery, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.selected.ids import full_id
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
@@ -177,9 +177,9 @@ def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
 
 def outcome_of(delivery: Delivery) -> StopOutcome:
     """Return the outcome, so far, of the request to stop this delivery."""
-    if delivery.status == DeliveryStatus.DONE:
+    if delivery.status == Status.DONE:
         return StopOutcome.FINISHED
-    if delivery.status in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED):
+    if delivery.status in (Status.PENDING, Status.BLOCKED):
         return StopOutcome.REQUESTED
     if delivery.last_cause != Cause.STOPPED:
         return StopOutcome.ALREADY_ENDED

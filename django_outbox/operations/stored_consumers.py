@@ -15,18 +15,12 @@ from django_outbox.deliveries.destinations import routed_consumers, store_destin
 from django_outbox.deliveries.renames import common_patterns, declared_patterns, not_covered
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs.names import with_kind
-from django_outbox.models import (
-    Delivery,
-    DeliveryQuerySet,
-    DeliveryStatus,
-    Destination,
-    DestinationKind,
-)
+from django_outbox.models import Delivery, DeliveryQuerySet, Destination, DestinationKind, Status
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.forgotten import bypassed_discards
 
-_FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
+_FINISHED = (Status.DONE, Status.DISCARDED)
 
 
 class RemovalRefused(OutboxError):

@@ -31,7 +31,6 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     AggregateCursor,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessage,
     ProcessedMessage,
@@ -205,8 +204,8 @@ def _end_deliveries(alias: str, name: str, *, is_own: bool = False) -> int:
     deliveries, store, count = Delivery.objects.using(alias), store_for(alias), 0
     # Webhooks are still sent, because they go to the endpoints of the deleted tenant itself.
     deliveries = deliveries.filter(destination__kind__in=DestinationKind.values)
-    is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
-    is_blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+    is_open = Q(status__in=(Status.PENDING, Status.BLOCKED))
+    is_blocking = Q(status=Status.DEAD, blocks_when_dead=True)
     for chunk in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id", "lease_token"):
         messages = OutboxMessage.objects.using(alias).filter(message_id__in={it[1] for it in chunk})
         own = {

@@ -40,7 +40,7 @@ from django_outbox.messages.batches import (
     Settlement,
 )
 from django_outbox.messages.routing import DJANGO_TASKS, Routes, fitting_topic
-from django_outbox.models import DeliveryStatus, Destination, DestinationKind
+from django_outbox.models import Destination, DestinationKind, Status
 from django_outbox.models.paused import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.outcomes import Totals, report, write_through_outage
@@ -268,7 +268,7 @@ class Forwarder:
             if not gone:
                 return self._start(lane, claimed, began)
             for delivery in gone:
-                store.end(delivery, DeliveryStatus.DEAD, delivery.failures, _MESSAGE_GONE)
+                store.end(delivery, Status.DEAD, delivery.failures, _MESSAGE_GONE)
             gate.release(claimed)  # The rest may have to wait for these dead deliveries.
             self._lane_finder.forget()
         return None
@@ -386,7 +386,7 @@ class Forwarder:
                         attempts += 1
                     store.end(
                         delivery,
-                        DeliveryStatus.DEAD,
+                        Status.DEAD,
                         attempts,
                         settlement.reason,
                         settlement.last_cause,
@@ -394,7 +394,7 @@ class Forwarder:
                 case Expired():
                     store.end(
                         delivery,
-                        DeliveryStatus.DISCARDED,
+                        Status.DISCARDED,
                         delivery.failures,
                         "expired",
                         Cause.EXPIRED,

@@ -30,13 +30,7 @@ from django_outbox.deliveries.own_events import routes_for
 from django_outbox.deliveries.unsent import routed_topics, waiting_events
 from django_outbox.messages.batches import Batch, Claimed, first_within
 from django_outbox.messages.routing import Routes
-from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
-    DestinationKind,
-    OutboxMessage,
-    UnsentEvent,
-)
+from django_outbox.models import Delivery, DestinationKind, OutboxMessage, Status, UnsentEvent
 from django_outbox.publishers.base import Outcome, Publisher, creates_deliveries
 from django_outbox.publishers.several import SeveralPublishers, combined_publishers
 from django_outbox.relay.breakers import Breakers
@@ -46,9 +40,9 @@ from django_outbox.tenants import in_served_outbox, refusals
 #: The seconds between two searches for unsent events.
 _LOOK_INTERVAL: Final = 10.0
 _UNFINISHED: Final = (
-    Q(status=DeliveryStatus.PENDING)
-    | Q(status=DeliveryStatus.BLOCKED)
-    | Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+    Q(status=Status.PENDING)
+    | Q(status=Status.BLOCKED)
+    | Q(status=Status.DEAD, blocks_when_dead=True)
 )
 
 

@@ -17,7 +17,6 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import SCHEDULE_HEADER, SCHEDULED_FOR_HEADER
 from django_outbox.models import (
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessage,
     ProcessedMessage,
@@ -100,9 +99,9 @@ def is_unfinished(declared: DeclaredSchedule, message_id: UUID, alias: str) -> b
             message_id=message_id, destination__kind__in=DestinationKind.values
         )
         found = list(deliveries.values_list("destination__name", "status"))
-        if any(each in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED) for _, each in found):
+        if any(each in (Status.PENDING, Status.BLOCKED) for _, each in found):
             return True
-        if any(name == TASK_CONSUMER or each != DeliveryStatus.DONE for name, each in found):
+        if any(name == TASK_CONSUMER or each != Status.DONE for name, each in found):
             return False
     if declared.task is None:
         return False

@@ -24,7 +24,7 @@ from django_outbox.consumers import Processed, process_once
 from django_outbox.consumers.registry import consumers_for
 from django_outbox.databases import supports_deliveries
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status
 from django_outbox.publishers.base import Receipt
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
@@ -152,9 +152,9 @@ def fail(say: Say) -> OutboxMessage:
     payment = _last_event(record_payment(invoice.pk))
     _run_relay()
     if supports_deliveries():
-        dead = Delivery.objects.get(message_id=message.message_id, status=DeliveryStatus.DEAD)
+        dead = Delivery.objects.get(message_id=message.message_id, status=Status.DEAD)
         say("dead delivery", f"{_short(message)}: to {dead.destination.name}, {dead.last_error}")
-        blocked = Delivery.objects.filter(status=DeliveryStatus.BLOCKED)
+        blocked = Delivery.objects.filter(status=Status.BLOCKED)
         is_waiting = blocked.filter(message_id=payment.message_id).exists()
     else:
         say(message.status, f"{_short(message)}: {message.last_error}")

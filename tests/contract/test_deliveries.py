@@ -13,7 +13,7 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage
+from django_outbox.models import Delivery, Destination, OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
@@ -88,7 +88,7 @@ def test_publishing_a_message_again_does_not_repeat_its_finished_delivery(store)
     store.finish([delivery])
     [receipt] = DatabasePublisher("default", {}).publish([delivery.message])
     assert receipt.outcome is Outcome.CONFIRMED
-    assert Delivery.objects.get().status == DeliveryStatus.DONE
+    assert Delivery.objects.get().status == Status.DONE
 
 
 def test_a_message_waits_until_a_consumer_of_its_topic_is_stored(store):
@@ -167,7 +167,7 @@ def test_a_successor_that_is_inserted_during_the_settle_is_not_left_blocked(stor
 @pytest.mark.parametrize(("topic", "following"), [("order.placed", [2]), ("order.blocking", [])])
 def test_a_dead_delivery_blocks_its_aggregate_only_on_a_blocking_route(store, topic, following):
     send(1, 2, aggregate="a", topic=topic)
-    store.end(claim(store)[0], DeliveryStatus.DEAD, 1, "rejected")
+    store.end(claim(store)[0], Status.DEAD, 1, "rejected")
     assert numbers(claim(store)) == following
 
 
@@ -177,7 +177,7 @@ def test_a_dead_delivery_blocks_its_aggregate_only_on_a_blocking_route(store, to
 )
 def test_requeuing_or_discarding_a_dead_delivery_keeps_the_order(store, change, following):
     send(1, 2, 3, aggregate="a", topic="order.blocking")
-    store.end(claim(store)[0], DeliveryStatus.DEAD, 1, "rejected")
+    store.end(claim(store)[0], Status.DEAD, 1, "rejected")
     assert getattr(store, change)(Delivery.objects.dead()) == 1
     assert [(each.message.payload["n"], each.failures) for each in claim(store)] == [(following, 0)]
 
@@ -225,7 +225,7 @@ def test_a_worker_that_lost_its_lease_changes_nothing(store):
     assert not store.start([lost])
     assert store.finish([lost]) == (False, False)
     assert not store.retry(lost, HOUR, 1, "late")
-    assert not store.end(lost, DeliveryStatus.DEAD, 1, "late")
+    assert not store.end(lost, Status.DEAD, 1, "late")
     store.extend([lost], 5)
     store.release([lost])
     assert Delivery.objects.values().get() == before

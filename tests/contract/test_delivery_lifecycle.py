@@ -19,22 +19,15 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownSchemaVersion
-from django_outbox.models import (
-    AuditEntry,
-    Delivery,
-    DeliveryStatus,
-    Destination,
-    OutboxMessage,
-    Pause,
-)
+from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage, Pause, Status
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
@@ -118,7 +111,7 @@ def test_each_delivery_is_in_exactly_one_state():
     store, claimed = store_for(), claim()
     store.start(claimed[:5])
     store.finish([claimed[0]])
-    store.end(claimed[1], DeliveryStatus.DEAD, 1, "refused")
+    store.end(claimed[1], Status.DEAD, 1, "refused")
     store.retry(claimed[2], HOUR, 1, "failed")
     store.retry(claimed[3], HOUR, 0, "postponed")
     store.cancel(claimed[5].message.id, "cancelled", Cause.CANCELLED)

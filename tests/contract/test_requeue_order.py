@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from io import StringIO
 from types import SimpleNamespace
@@ -68,6 +68,9 @@ def test_the_upgrade_lets_a_dead_delivery_block_by_default(dead, outbox_settings
     if is_paused:
         pause(topic="order.changed", by="ada", reason="upgrade")
         consume()
+        # At the time of this migration, a pause has moved the due time.
+        parked = Delivery.objects.filter(is_paused=True)
+        assert parked.update(is_paused=False, available_at=datetime(9226, 1, 1, tzinfo=UTC))
     outbox_settings(ROUTES=[("#", {})])
     upgrade()
     if is_paused:

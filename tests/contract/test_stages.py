@@ -7,10 +7,11 @@ from uuid import uuid4
 import pytest
 from django.utils import timezone
 
+from django_outbox.databases.columns import DELIVERY_STATUSES, MESSAGE_STATUSES
 from django_outbox.deliveries.recovery.rules import Verb, allows, may
 from django_outbox.deliveries.recovery.stages import Stage, Work, in_stage, stage_of
 from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage, Status
+from django_outbox.models import Delivery, Destination, OutboxMessage
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -44,7 +45,7 @@ def test_messages_are_read_alike_in_python_and_in_the_database(database):
     now = timezone.now()
     details = [{}, {"leased_by": "relay"}, {"replayed_at": now}, *ENDINGS]
     kinds = [EVENT] if database.connection.vendor == "mongodb" else MESSAGES
-    for kind, status in product(kinds, Status):
+    for kind, status in product(kinds, MESSAGE_STATUSES):
         state = {"status": status, "published_at": now if status == "published" else None}
         for each in details + leases(now) * (status == "pending"):
             OutboxMessage.objects.create(message_id=uuid4(), **kind, **state, **each)
@@ -60,7 +61,7 @@ def test_deliveries_are_read_alike_in_python_and_in_the_database():
     causes = ("stopped", "expired", "crashed", "timed_out", "not_stored")
     details += [{"last_cause": each} for each in causes]
     details += ENDINGS
-    for kind, status, each in product(MESSAGES, DeliveryStatus, details):
+    for kind, status, each in product(MESSAGES, DELIVERY_STATUSES, details):
         message = OutboxMessage(message_id=uuid4(), **kind)
         same = {"message_id": message.message_id, "topic": message.topic}
         works.append(Work(message, Delivery(destination=to, status=status, **same, **each), now))

@@ -14,6 +14,7 @@ from django.utils import timezone
 from django_outbox import enqueue
 from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.databases import Database
+from django_outbox.databases.columns import MESSAGE_STATUSES
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.prune import Pruned, prune
 from django_outbox.relay.loop import Relay
@@ -100,7 +101,9 @@ def run(
 
     received = [message.id for message in publisher.received]
     assert sorted(received) == sorted(written), "each message was published once"
-    counts = {status: OutboxMessage.objects.filter(status=status).count() for status in Status}
+    counts = {
+        status: OutboxMessage.objects.filter(status=status).count() for status in MESSAGE_STATUSES
+    }
     assert counts[Status.DEAD] == 50
     assert counts[Status.PENDING] == 50
     assert counts[Status.DISCARDED] == 0

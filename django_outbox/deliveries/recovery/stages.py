@@ -17,7 +17,7 @@ from django.db.models.lookups import IsNull
 from django_outbox.causes import CANCELLING_CAUSES, Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 
 type Table = type[OutboxMessage] | type[Delivery]
 
@@ -166,20 +166,20 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         },
     },
     Delivery: {
-        (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED): {
+        (Status.PENDING, Status.BLOCKED): {
             Stage.RUNNING: _all(_has("is_running", True), _LEASED),
             Stage.WITHDRAWN: _REVOKED,
             Stage.UNTRIED: NEVER_ATTEMPTED[Delivery],
             Stage.TRIED: _OTHERWISE,
         },
-        (DeliveryStatus.DONE,): {Stage.DONE: _OTHERWISE},
-        (DeliveryStatus.DEAD,): {
+        (Status.DONE,): {Stage.DONE: _OTHERWISE},
+        (Status.DEAD,): {
             Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
             Stage.REVOKED: _REVOKED,
             Stage.INTERRUPTED: WAS_INTERRUPTED,
             Stage.DEAD: _OTHERWISE,
         },
-        (DeliveryStatus.DISCARDED,): {
+        (Status.DISCARDED,): {
             Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
             Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED),
             Stage.STOPPED: _has("last_cause", Cause.STOPPED),

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django_outbox.durable.operations.reading import read_call
 from django_outbox.durable.steps import leads_to_chord
 from django_outbox.messages.routing import DURABLE_TASKS
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
@@ -30,7 +30,7 @@ def chord_text(number: int) -> str:
 
 def chord_warnings(rows: QuerySet[Delivery], *, max_chunks: int | None = None) -> Iterator[str]:
     """Yield the warning for a requeue or a restore. A web request limits its reading with ``max_chunks``."""
-    ended = (DeliveryStatus.DEAD, DeliveryStatus.DISCARDED)
+    ended = (Status.DEAD, Status.DISCARDED)
     number = 0
     calls = rows.filter(topic__startswith=f"{DURABLE_TASKS}.", status__in=ended)
     for ids in islice(id_chunks(calls), max_chunks):

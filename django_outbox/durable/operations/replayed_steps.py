@@ -15,7 +15,7 @@ from django_outbox.durable.operations.reading import read_call
 from django_outbox.durable.steps import canvas_in, leads_to_chord, steps_in
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.messages.changes import Messages, id_chunks
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
@@ -99,7 +99,7 @@ def risks_of_replay(calls: Messages) -> Iterator[str]:
         own = every_message().filter(id__in=ids).values_list("message_id", flat=True)
         rows = Delivery.objects.using(own.db).filter(message_id__in=list(own))
         revoked += rows.filter(in_stage(Delivery, Stage.REVOKED)).count()
-        unfinished = rows.exclude(status=DeliveryStatus.DONE)
+        unfinished = rows.exclude(status=Status.DONE)
         interrupted += unfinished.filter(WAS_INTERRUPTED.where).count()
     if revoked:
         yield f"Revoked calls that run all the same, because you have named them: {revoked:,}."

@@ -37,7 +37,7 @@ from django_outbox.durable.worker.outcomes import RunOutcome
 from django_outbox.durable.worker.settling import DISCARDING, Ended
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.models.deliveries import DeliveryQuerySet
 from django_outbox.models.paused import PauseWatch
 from django_outbox.signals import send_message_published
@@ -109,7 +109,7 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | Refusal:
             return Refusal.ROW_MISSING if _is_missing(offer) else Refusal.DUPLICATE
     if (message := delivery.message) is None:
         reason = "the message is no longer in the outbox"
-        store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason, Cause.MALFORMED)
+        store.end(delivery, Status.DEAD, delivery.failures, reason, Cause.MALFORMED)
         return Refusal.DUPLICATE
     if is_published:
         send_message_published([message])
@@ -211,7 +211,7 @@ def _is_almost_free(offer: Offer) -> bool:
         lease_token=offer.token
     )
     is_unpublished = Status.PENDING in offer.messages.values_list("status", flat=True)
-    if DeliveryStatus.PENDING in offer.deliveries.filter(is_soon).values_list("status", flat=True):
+    if Status.PENDING in offer.deliveries.filter(is_soon).values_list("status", flat=True):
         return True
     if is_missing := is_unpublished and not offer.deliveries.exists():
         # A web process may have got the setting before migrate and the workers.

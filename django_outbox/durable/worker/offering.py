@@ -26,7 +26,7 @@ from django_outbox.databases.clock import (
     read_clock,
 )
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of, taken_places
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
@@ -42,7 +42,7 @@ from django_outbox.models.paused import PauseWatch
 from django_outbox.tenants import in_served_outbox
 
 #: A filter for the calls that an envelope could start.
-MAY_START: Final = Q(State.DUE.condition, is_running=False)
+MAY_START: Final = Q(conditions.DUE, is_running=False)
 _BATCH: Final = 200
 #: The seconds after which a lane is read again if its calls were locked, or the sender was behind.
 _SOON: Final = 0.1

@@ -40,7 +40,7 @@ from django_outbox.exceptions import MessageInProgress
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
 from django_outbox.messages.routing import niceness_of
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 
 #: A call that has failed for one of these causes is discarded, and is no dead letter.
 DISCARDING: Final = (Cause.STOPPED, Cause.EXPIRED)
@@ -166,7 +166,7 @@ def _store_failure(lease: LeasedDelivery, message: Message, ended: Ended, failed
     reason = failed.reason
     cause = failed.cause
     if ended.outcome is RunOutcome.FAILED:
-        status = DeliveryStatus.DISCARDED if cause in DISCARDING else DeliveryStatus.DEAD
+        status = Status.DISCARDED if cause in DISCARDING else Status.DEAD
         return store.end(delivery, status, attempts, reason, cause)
     is_unknown = cause in UNKNOWN_CAUSES
     delay = timedelta(0) if row and row.is_revoked() else ended.delay

@@ -13,7 +13,6 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.foundation.logs.times import in_words, with_zone
 from django_outbox.messages.routing import matches
@@ -29,6 +28,7 @@ from django_outbox.operations.diagnoses.publishing import (
     with_waiting_events,
 )
 from django_outbox.operations.diagnoses.routes import former_publisher
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats

@@ -17,7 +17,6 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH, shortened
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.messages.routing import TASK_CONSUMER
@@ -25,6 +24,7 @@ from django_outbox.messages.task_kinds import task_kind
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats

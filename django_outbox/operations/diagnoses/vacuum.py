@@ -8,9 +8,9 @@ from datetime import timedelta
 from django.utils.translation import gettext as _
 
 from django_outbox.databases.vacuum import VacuumHolder
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK
 

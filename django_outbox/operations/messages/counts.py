@@ -17,7 +17,6 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery, has_none
 from django_outbox.models import (
     Delivery,
-    DeliveryStatus,
     OutboxMessage,
     OutboxMessageQuerySet,
     Status,
@@ -193,7 +192,7 @@ class MessageCounter:
     @cached_property
     def _has_large_backlog(self) -> bool:
         rows = Delivery.objects.using(self._among.db).values("status")
-        statuses = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED)
+        statuses = (Status.PENDING, Status.BLOCKED)
         queries = [ScalarQuery(rows.filter(status=each)[: BACKLOG + 1]) for each in statuses]
         _now, *numbers = self._database.scalars(queries)
         return bool(sum(numbers) > BACKLOG)

@@ -11,12 +11,13 @@ from django_outbox.consumers.inbox import remember, remembered
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.lifecycle import is_discardable, is_waiting_for_retry
 from django_outbox.deliveries.recovery.rules import may
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import consumer_or_default
 from django_outbox.operations.messages.loading import in_parts
 

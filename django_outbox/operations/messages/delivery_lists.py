@@ -16,10 +16,10 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment, as_parameter
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.reading_once import read_once
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 from django_outbox.models.deliveries import LANE_ORDER
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.faults import with_fault
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.tallies import STATES, deliveries_of
@@ -105,11 +105,11 @@ def blockers_of(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:
     That one is annotated with its ``state``. A delivery is left out if the one before it has just
     finished.
     """
-    blocked = [each for each in deliveries if each.status == DeliveryStatus.BLOCKED]
+    blocked = [each for each in deliveries if each.status == Status.BLOCKED]
     if not blocked:
         return {}
     candidates = Delivery.objects.using(blocked[0]._state.db).filter(
-        Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.DEAD, blocks_when_dead=True),
+        Q(status=Status.PENDING) | Q(status=Status.DEAD, blocks_when_dead=True),
         destination_id__in={each.destination_id for each in blocked},
         ordering_key__in={each.ordering_key for each in blocked},
     )
@@ -120,6 +120,6 @@ def blockers_of(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:
                 first.destination_id,
                 first.ordering_key,
             )
-            if is_same and (first.id < each.id or first.status == DeliveryStatus.PENDING):
+            if is_same and (first.id < each.id or first.status == Status.PENDING):
                 found.setdefault(each.id, first)
     return found

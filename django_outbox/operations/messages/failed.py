@@ -26,7 +26,6 @@ from django_outbox.messages import event_identity
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     FailureOutcome,
     OutboxMessage,
@@ -76,11 +75,11 @@ def _at_endpoints(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
         return
     # A running attempt is already counted, although it has not failed.
     has_failed = Q(attempts__gt=1) | Q(attempts=1, is_running=False)
-    failed = Q(status=DeliveryStatus.DEAD) | Q(has_failed, status=DeliveryStatus.PENDING)
+    failed = Q(status=Status.DEAD) | Q(has_failed, status=Status.PENDING)
     rows = Delivery.objects.using(outbox_alias()).filter(failed, message_id__in=ids)
     rows = rows.exclude(destination__kind__in=DestinationKind.values)
     for message_id, status in rows.values_list("message_id", "status").distinct():
-        progress = Progress.DEAD if status == DeliveryStatus.DEAD else Progress.RETRYING
+        progress = Progress.DEAD if status == Status.DEAD else Progress.RETRYING
         yield message_id, Failure(progress, _("webhook"), str(progress.label))
 
 

@@ -34,14 +34,12 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.messages import Message
 from django_outbox.messages.received import ReceivedMessage, as_stored
 from django_outbox.messages.routing import TASK_CONSUMER, Kind, subscribes
 from django_outbox.models import (
     Delivery,
-    DeliveryStatus,
     Destination,
     DestinationKind,
     OutboxMessage,
@@ -49,6 +47,7 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.discarded_letters import discarded_letters
 from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import (
@@ -60,7 +59,7 @@ from django_outbox.operations.receivers import (
     publishers_of,
 )
 
-_STAYS_DISCARDED = Q(~may(Verb.REPLAY, Delivery), status=DeliveryStatus.DISCARDED)
+_STAYS_DISCARDED = Q(~may(Verb.REPLAY, Delivery), status=Status.DISCARDED)
 #: The dead messages of the outbox that a broker may have received all the same.
 _MAY_HAVE_LEFT = ~Q(replayed_at=None) | Q(
     last_cause__in=(Cause.UNCONFIRMED.value, Cause.ABANDONED.value)
@@ -401,7 +400,7 @@ class _History:
         self.stored = {(each.kind, each.name): each for each in destinations}
         deliveries = Delivery.objects.using(rows.db).filter(message_id__in=list(self._published_at))
         for each in deliveries.only("destination_id", "message_id", "status", "succeeded_at"):
-            has_succeeded = each.status == DeliveryStatus.DONE or each.succeeded_at is not None
+            has_succeeded = each.status == Status.DONE or each.succeeded_at is not None
             self._has_succeeded[each.destination_id, each.message_id] = has_succeeded
         replayable = deliveries.filter(may(Verb.REPLAY, Delivery))
         self._replayable = set(replayable.values_list("destination_id", "message_id"))

@@ -20,19 +20,19 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessage,
     OutboxMessageQuerySet,
+    Status,
     StoredDeadLetter,
 )
 from django_outbox.models.paused import Paused, of_topics, read_pauses
 from django_outbox.operations.dead_letters.queues import uses_table
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState, state_of, with_state
 from django_outbox.operations.messages.task_names import all_calls_of
 
@@ -103,7 +103,7 @@ class MessageOutcome(TextChoices):
             return None
         if self in (MessageOutcome.DEAD, MessageOutcome.DISCARDED):
             return Delivery.objects.filter(status=self.value)
-        is_open = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
+        is_open = Q(status=Status.PENDING) | Q(status=Status.BLOCKED)
         return self._deliveries(self._pauses(outbox_alias())).filter(is_open)
 
     def _deliveries(self, paused: Paused) -> QuerySet[Any]:

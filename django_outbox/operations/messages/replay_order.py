@@ -20,7 +20,6 @@ from django_outbox.databases.bounded import has_none
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.destinations import stored_consumers
 from django_outbox.deliveries.fan_out import ordering_key_of
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import IS_CALL
 from django_outbox.deliveries.replay import deliver_again
@@ -38,6 +37,7 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
 )
 from django_outbox.operations.audit_trail import RESENT
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,

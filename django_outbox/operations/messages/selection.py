@@ -16,6 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc
+from django_outbox.databases.columns import MESSAGE_STATUSES
 from django_outbox.databases.discards import LABEL
 from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.foundation.logs.times import with_zone
@@ -481,7 +482,7 @@ class Selection:
         if self.message_ids:
             rows = messages.filter(message_id__in=self.message_ids)
             return [IndexRows(rows, ("message_id",), is_by_id=False)]
-        statuses = self.statuses or ({self.state.status} if self.state else set(Status))
+        statuses = self.statuses or ({self.state.status} if self.state else set(MESSAGE_STATUSES))
         names = [name for name in ("aggregate_id", "correlation_id") if getattr(self, name)]
         if names:
             # Aggregate ids and correlation ids are indexed only for messages that are no longer

@@ -25,7 +25,6 @@ from django_outbox.databases import alias_for
 from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.own_events import declared_routes
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.orm.tables import has_table
@@ -35,7 +34,6 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessage,
     ProcessedMessage,
@@ -47,6 +45,7 @@ from django_outbox.models import (
 )
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
 from django_outbox.operations.monitoring.figures import Subject
 from django_outbox.tenants import UnknownTenant, in_tenant_of
@@ -209,7 +208,7 @@ def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:
         return []
     rank = Case(
         When(destination__kind__in=DestinationKind.values, then=0),
-        When(status=DeliveryStatus.DONE, then=2),
+        When(status=Status.DONE, then=2),
         default=1,
     )
     rows = Delivery.objects.using(alias).filter(message_id=row.message_id)
@@ -263,8 +262,8 @@ def reason_of(delivery: Delivery, *, is_retrying: bool) -> str:
 
 def running_time(delivery: Delivery) -> timedelta | None:
     """Return how long the last attempt of a handled or dead delivery took, if that is known."""
-    has_failed = delivery.status == DeliveryStatus.DEAD and delivery.last_cause in _ENDED_IN_HANDLER
-    if has_failed or delivery.status == DeliveryStatus.DONE:
+    has_failed = delivery.status == Status.DEAD and delivery.last_cause in _ENDED_IN_HANDLER
+    if has_failed or delivery.status == Status.DONE:
         return _between(delivery.last_attempted_at, delivery.finished_at)
     return None
 

@@ -17,12 +17,12 @@ from typing import Any, Final
 from django.core.signals import setting_changed
 
 from django_outbox.conf import outbox_settings
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats

@@ -11,9 +11,9 @@ from django.db.models import Count, Exists, Func, IntegerField, OuterRef, Q, Que
 
 from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import Ordering
-from django_outbox.models import Delivery, DeliveryStatus, IsBlocked, OutboxMessage
+from django_outbox.models import Delivery, IsBlocked, OutboxMessage, Status
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.tallies import Tallies
@@ -65,7 +65,7 @@ def among_deliveries(deliveries: QuerySet[Delivery]) -> Iterator[BlockingLetter]
     later = Delivery.objects.filter(
         destination_id=OuterRef("destination_id"),
         ordering_key=OuterRef("ordering_key"),
-        status=DeliveryStatus.BLOCKED,
+        status=Status.BLOCKED,
         id__gt=OuterRef("id"),
     )
     number = later.values_list(Func("id", function="COUNT", output_field=IntegerField()))

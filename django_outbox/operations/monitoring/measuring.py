@@ -26,11 +26,11 @@ from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import IS_DUE
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import TASK_CONSUMERS
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.models.deliveries import LANE_ORDER
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.task_names import configured_task_consumers
 from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row
 from django_outbox.operations.monitoring.figures import Count
@@ -91,10 +91,8 @@ def _unfinished(alias: str) -> list[QuerySet[Any]]:
     if uses_sql(connections[alias]):
         deliveries = Delivery.objects.using(alias)
         found += [
-            deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at"),
-            deliveries.filter(status=DeliveryStatus.PENDING).order_by(
-                "destination_id", *LANE_ORDER
-            ),
+            deliveries.filter(status=Status.BLOCKED).order_by("finished_at"),
+            deliveries.filter(status=Status.PENDING).order_by("destination_id", *LANE_ORDER),
         ]
     return [each.order_by() for each in found] if database_for(alias).reads_by_page else found
 

@@ -10,7 +10,7 @@ from django_outbox.causes import Cause
 from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.lifecycle import concerned_by
 from django_outbox.deliveries.outages import is_down
-from django_outbox.models import Delivery, DeliveryQuerySet, DeliveryStatus, Outage
+from django_outbox.models import Delivery, DeliveryQuerySet, Outage, Status
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import OutageSeen, Stats
@@ -20,7 +20,7 @@ from django_outbox.operations.monitoring.tallies import TASK
 def waiting_for(outage: Outage, alias: str) -> DeliveryQuerySet:
     """Return the deliveries that wait for the end of this outage."""
     rows = Delivery.objects.using(alias).filter(concerned_by(outage))
-    return rows.filter(status=DeliveryStatus.PENDING, last_cause=Cause.SERVICE_DOWN.value)
+    return rows.filter(status=Status.PENDING, last_cause=Cause.SERVICE_DOWN.value)
 
 
 def outages(stats: Stats, alias: str) -> Iterator[OutageSeen]:

@@ -17,8 +17,8 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import REACTION_SUFFIX, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import as_moment
-from django_outbox.deliveries.lifecycle import State
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind
+from django_outbox.models import Delivery, DestinationKind, Status
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
@@ -28,7 +28,7 @@ from django_outbox.operations.monitoring.tallies import Cohort, Tallies
 _DESTINATIONS: Final = 20
 _TOPICS: Final = 20
 #: Each status has its own index, which ``status__in`` would not use.
-_IS_OPEN: Final = Q(status=DeliveryStatus.PENDING) | Q(status=DeliveryStatus.BLOCKED)
+_IS_OPEN: Final = Q(status=Status.PENDING) | Q(status=Status.BLOCKED)
 
 
 def is_waiting(cohort: Cohort) -> bool:

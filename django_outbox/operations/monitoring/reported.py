@@ -21,7 +21,7 @@ from django_outbox.consumers.activity import (
     Unfinished,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.lifecycle import State
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,

@@ -14,7 +14,7 @@ from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.partitioning import partitions_of
 from django_outbox.foundation.orm.tables import has_table
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status
 from django_outbox.operations.inbox_retention import still_stored
 
 #: A row may outlive its retention period by that period again, within these limits. With the default
@@ -56,7 +56,7 @@ def _message(alias: str, age: timedelta) -> datetime | None:
     if not uses_sql(connections[alias]):
         return old.values_list("published_at", flat=True).first()
     needing = Delivery.objects.filter(message_id=OuterRef("message_id")).exclude(
-        status=DeliveryStatus.DONE, finished_at__lt=limit
+        status=Status.DONE, finished_at__lt=limit
     )
     rows = old.values_list("published_at", Exists(needing))[:_INSPECTED]
     return next((published_at for published_at, is_needed in rows if not is_needed), None)

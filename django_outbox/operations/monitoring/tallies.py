@@ -38,17 +38,12 @@ from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS
-from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
-    Destination,
-    DestinationKind,
-)
+from django_outbox.models import Delivery, Destination, DestinationKind, Status
 from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.models.paused import Paused, read_pauses
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
 from django_outbox.operations.monitoring.flow import QUEUE
@@ -344,7 +339,7 @@ def _joined(*namesakes: Tallies) -> Tallies:
 
 
 def _in_index_order(deliveries: _Rows, status: str) -> _Rows:
-    order = ("id",) if status == DeliveryStatus.DEAD else LANE_ORDER
+    order = ("id",) if status == Status.DEAD else LANE_ORDER
     return deliveries.filter(status=status).order_by(*order)
 
 
@@ -355,7 +350,7 @@ def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows
     """
     own = Delivery.objects.filter(destination_id=OuterRef("id"))
     sizes: dict[str, Any] = {}
-    for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
+    for status in (Status.PENDING.value, Status.DEAD.value):
         rows = _in_index_order(own, status).values("id")
         sizes[f"any_{status}"] = rows[:1]
         sizes[f"many_{status}"] = rows[figures.COUNTED : figures.COUNTED + 1]
@@ -378,11 +373,9 @@ def _parts(
     limited, large = [], []
     # Retries come after the backlog in the index, so they have a limit of their own.
     ranges = {
-        DeliveryStatus.PENDING.value: [
-            Q(each, queue="", niceness=0) for each in (IS_DUE, IS_DUE_LATER)
-        ]
+        Status.PENDING.value: [Q(each, queue="", niceness=0) for each in (IS_DUE, IS_DUE_LATER)]
         + [Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
-        DeliveryStatus.DEAD.value: [Q()],
+        Status.DEAD.value: [Q()],
     }
     for status, conditions in ranges.items():
         few = []
@@ -396,11 +389,11 @@ def _parts(
             elif getattr(each, f"any_{status}"):
                 few.append(each.id)
         if few:
-            rows = deliveries if status == DeliveryStatus.DEAD else exact
+            rows = deliveries if status == Status.DEAD else exact
             limited.append(rows.filter(status=status, destination_id__in=few))
     # No index lists the blocked deliveries of one destination.
-    blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")[:_BLOCKED]
-    done = deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
+    blocked = deliveries.filter(status=Status.BLOCKED).order_by("finished_at")[:_BLOCKED]
+    done = deliveries.filter(status=Status.DONE).order_by("-finished_at")[:_DONE]
     return [*limited, blocked, done], large
 
 
@@ -429,7 +422,7 @@ def _described(
     ended = (State.DONE, State.DEAD)
     states = (*ended, State.DUE, State.STARTED, State.CLAIMED, State.BLOCKED, State.PAUSED)
     may_block = Q(
-        Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
+        Q(status__in=(Status.PENDING, Status.BLOCKED))
         | Q(State.DEAD.condition, blocks_when_dead=True),
         Q(started_at__isnull=False) | ~Q(last_cause=""),
         ordering_key__isnull=False,
@@ -438,13 +431,13 @@ def _described(
         ~Q(id=OuterRef("id")),
         destination_id=OuterRef("destination_id"),
         ordering_key=OuterRef("ordering_key"),
-        status=DeliveryStatus.BLOCKED,
+        status=Status.BLOCKED,
     )
     rows: _Rows = deliveries.annotate(
         owner=F("destination_id"),
         task_topic=of_task("topic"),
         task_queue=of_task("queue"),
-        has_blocked_status=flag(Q(status=DeliveryStatus.BLOCKED)),
+        has_blocked_status=flag(Q(status=Status.BLOCKED)),
         state=Case(
             When(paused.has_topic & _IS_DUE, then=Value(State.PAUSED.value)),
             default=State.among(*states, State.RETRYING, default=State.POSTPONED),

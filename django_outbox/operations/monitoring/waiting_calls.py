@@ -15,9 +15,9 @@ from django.db.models.fields.json import KT
 
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.parking import IS_DUE
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE
 from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
 from django_outbox.operations.monitoring.flow import CONSUMER

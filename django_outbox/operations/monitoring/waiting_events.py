@@ -16,11 +16,11 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.destinations import database_publishers
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.own_events import routes_for
 from django_outbox.deliveries.unsent import waiting_events
 from django_outbox.messages.routing import TASK_CONSUMERS, TopicSelection, subscribes
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.monitoring.figures import COUNTED, Count

@@ -57,7 +57,7 @@ from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.messages import canonical_id
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL, Kind
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
+from django_outbox.models import Delivery, OutboxMessage, Status, TaskRun
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
 from django_outbox.operations.personal_data.task_reencryption import (
     AfterResult,
@@ -371,7 +371,7 @@ def _unfinished(using: str) -> Q:
     """Return the condition for the messages that a relay or a consumer still has to read."""
     if not (uses_sql(database_for(using).connection) and has_table(Delivery, using)):
         return _PENDING_OR_DEAD
-    statuses = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED, DeliveryStatus.DEAD)
+    statuses = (Status.PENDING, Status.BLOCKED, Status.DEAD)
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"), status__in=statuses)
     return _PENDING_OR_DEAD | Q(Exists(deliveries))
 

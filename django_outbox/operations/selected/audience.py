@@ -29,20 +29,20 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import NEVER_ATTEMPTED
 from django_outbox.messages import Message
 from django_outbox.messages.routing import CELERY_TASKS, TASK_CONSUMERS, subscribes, task_for
 from django_outbox.models import (
     Delivery,
-    DeliveryStatus,
     Destination,
     DestinationKind,
     OutboxMessage,
     OutboxMessageQuerySet,
+    Status,
 )
 from django_outbox.models.paused import PauseWatch
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
@@ -321,7 +321,7 @@ class Audience:
         found = _remembered(self._consumer(place.name), messages)
         if place.name in TASK_CONSUMERS:  # A task has a result instead of an inbox row.
             own = ((each.id, stored[each.id].get(place)) for each in messages)
-            found |= {key for key, it in own if it and it.status == DeliveryStatus.DONE}
+            found |= {key for key, it in own if it and it.status == Status.DONE}
         return found
 
 
@@ -331,13 +331,13 @@ def _fate_of(verb: Verb) -> Fate:
 
 def _unchanged(place: Place, status: str) -> Fate:
     """Return the fate of a delivery that the action leaves alone."""
-    if status == DeliveryStatus.DONE:
+    if status == Status.DONE:
         return Fate.HANDLED if place.kind == DestinationKind.CONSUMER else Fate.SENT
     if status == State.STARTED:
         return Fate.RUNNING
-    if status == DeliveryStatus.DEAD:
+    if status == Status.DEAD:
         return Fate.STAYS_DEAD
-    return Fate.STAYS_DISCARDED if status == DeliveryStatus.DISCARDED else Fate.STILL_RUNS
+    return Fate.STAYS_DISCARDED if status == Status.DISCARDED else Fate.STILL_RUNS
 
 
 def _remembered(consumer: Consumer, messages: list[Message]) -> set[UUID]:

@@ -12,12 +12,12 @@ from django.db.models import Count, Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Substr
 
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
+from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action, Changed, id_chunks
 from django_outbox.operations.messages.deliveries import applies_to, recall_successes
+from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import Include, forgotten_deliveries
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.audience import Audience
@@ -27,9 +27,9 @@ from django_outbox.operations.selected.base import Consent, Group, OnProgress, P
 _HEAD: Final = 100
 #: The statuses of deliveries that each status of a selection stands for.
 _STATUSES: Final = {
-    Status.PENDING: (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED),
-    Status.DEAD: (DeliveryStatus.DEAD,),
-    Status.DISCARDED: (DeliveryStatus.DISCARDED,),
+    Status.PENDING: (Status.PENDING, Status.BLOCKED),
+    Status.DEAD: (Status.DEAD,),
+    Status.DISCARDED: (Status.DISCARDED,),
 }
 
 

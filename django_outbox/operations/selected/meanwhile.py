@@ -19,7 +19,6 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import (
     AuditedMessage,
     Delivery,
-    DeliveryStatus,
     DestinationKind,
     OutboxMessageQuerySet,
     Status,
@@ -47,7 +46,7 @@ def discarded_since(shown_at: datetime, rows: OutboxMessageQuerySet) -> list[int
 def is_newer_discard(shown_at: datetime, using: str) -> Q:
     """Return a filter for the deliveries that have been discarded since this time."""
     at = as_parameter(shown_at, connections[using])
-    return Q(status=DeliveryStatus.DISCARDED, finished_at__gt=at)
+    return Q(status=Status.DISCARDED, finished_at__gt=at)
 
 
 def missed_messages(
@@ -95,5 +94,5 @@ def missed_deliveries(shown_at: datetime, counted: Sequence[int]) -> Audience:
 def _runs_after(shown_at: datetime, using: str) -> Q:
     """Return a filter for the deliveries that have succeeded since this time, or still can."""
     at = as_parameter(shown_at, connections[using])
-    is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
-    return is_open | Q(status=DeliveryStatus.DONE, finished_at__gt=at)
+    is_open = Q(status__in=(Status.PENDING, Status.BLOCKED))
+    return is_open | Q(status=Status.DONE, finished_at__gt=at)

@@ -31,13 +31,7 @@ from django_outbox.encryption.masking import opened_values
 from django_outbox.foundation.orm.tenancy import configured, confined_tenant
 from django_outbox.foundation.orm.transactions import joined, on_commit
 from django_outbox.messages import Message
-from django_outbox.models import (
-    Delivery,
-    DeliveryQuerySet,
-    DeliveryStatus,
-    Destination,
-    OutboxMessage,
-)
+from django_outbox.models import Delivery, DeliveryQuerySet, Destination, OutboxMessage, Status
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner, activated
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
@@ -316,7 +310,7 @@ def replayable(
 ) -> QuerySet[Delivery]:
     """Return the deliveries that ``replay_events`` would send with the same arguments."""
     connection = database_for(outbox_alias()).connection
-    statuses = [DeliveryStatus.DEAD, *[DeliveryStatus.DONE] * include_delivered]
+    statuses = [Status.DEAD, *[Status.DONE] * include_delivered]
     deliveries = _deliveries(endpoint).filter(status__in=statuses)
     start, end = (each and as_parameter(each, connection) for each in (since, until))
     if start and end and end <= start:

@@ -16,7 +16,7 @@ from django.db.models import BooleanField, Case, Q, QuerySet, When
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.models import Delivery, DeliveryStatus, Destination
+from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.webhooks.outgoing.models import KIND, Attempt
@@ -34,9 +34,9 @@ def flow_row(name: str, database: str, oldest: timedelta) -> FlowRow:
     endpoints = Destination.objects.using(database).filter(kind=KIND)
     is_webhook = Q(destination_id__in=endpoints.values("pk"))
     deliveries = Delivery.objects.using(database).order_by()
-    pending = deliveries.filter(is_webhook, status=DeliveryStatus.PENDING)
+    pending = deliveries.filter(is_webhook, status=Status.PENDING)
     # No index lists the blocked deliveries of one destination.
-    blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
+    blocked = deliveries.filter(status=Status.BLOCKED).order_by("finished_at")
     attempts = Attempt.objects.using(database).order_by("-started_at")
     attempts = attempts.filter(started_at__gt=DatabaseNow() - timedelta(minutes=1))
     _, waiting, retrying, all_blocked, own_blocked, dead, attempted, succeeded = database_for(
@@ -46,9 +46,7 @@ def flow_row(name: str, database: str, oldest: timedelta) -> FlowRow:
             *_count_among(pending, Q(attempts__gt=0), COUNTED + 1),
             *_count_among(blocked, is_webhook, COUNTED + 1),
             ScalarQuery(
-                deliveries.filter(is_webhook, status=DeliveryStatus.DEAD).values("id")[
-                    : COUNTED + 1
-                ]
+                deliveries.filter(is_webhook, status=Status.DEAD).values("id")[: COUNTED + 1]
             ),
             *_count_among(attempts, Q(error=""), _MOST_ATTEMPTS),
         ]

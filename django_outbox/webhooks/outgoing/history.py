@@ -10,7 +10,7 @@ from django.db.models.functions import Coalesce, Greatest
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases import outbox_alias
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 from django_outbox.webhooks.outgoing.endpoints import refuse_other_tenant
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint
 
@@ -25,17 +25,17 @@ class EventStatus(models.TextChoices):
     CANCELLED = "cancelled", _("cancelled")
 
 
-_HAS_FAILED: Final = Q(status=DeliveryStatus.PENDING, attempts__gt=0) & ~Q(last_error="")
+_HAS_FAILED: Final = Q(status=Status.PENDING, attempts__gt=0) & ~Q(last_error="")
 _STATUS: Final = Case(
-    When(status=DeliveryStatus.DONE, then=Value(EventStatus.DELIVERED.value)),
-    When(status=DeliveryStatus.DEAD, then=Value(EventStatus.MISSED.value)),
-    When(status=DeliveryStatus.DISCARDED, then=Value(EventStatus.CANCELLED.value)),
+    When(status=Status.DONE, then=Value(EventStatus.DELIVERED.value)),
+    When(status=Status.DEAD, then=Value(EventStatus.MISSED.value)),
+    When(status=Status.DISCARDED, then=Value(EventStatus.CANCELLED.value)),
     When(_HAS_FAILED, then=Value(EventStatus.RETRYING.value)),
     default=Value(EventStatus.WAITING.value),
 )
 # The last_error of a discarded delivery may be an operator's note.
 _ERROR: Final = Case(
-    When(_HAS_FAILED | Q(status=DeliveryStatus.DEAD), then=F("last_error")),
+    When(_HAS_FAILED | Q(status=Status.DEAD), then=F("last_error")),
     default=Value(""),
     output_field=models.TextField(),
 )
@@ -77,10 +77,6 @@ def _deliveries(endpoint: Endpoint) -> QuerySet[Delivery]:
     # Each status has its own partial index. An index of the done deliveries would slow down every consumer, so
     # they are found through the attempt log.
     attempted = Attempt.objects.using(alias).filter(endpoint_id=endpoint.pk).values("message_id")
-    others = (
-        own.filter(status=each).values("id")
-        for each in DeliveryStatus
-        if each != DeliveryStatus.DONE
-    )
+    others = (own.filter(status=each).values("id") for each in Status if each != Status.DONE)
     ids = own.filter(message_id__in=attempted).values("id").union(*others)
     return Delivery.objects.using(alias).filter(id__in=ids)

@@ -15,7 +15,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
-from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.models import Delivery, Status
 from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
@@ -86,7 +86,7 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> bool:
     database = store.database
     deliveries = Delivery.objects.using(database.alias)
     blocked = deliveries.blocked().filter(destination_id=endpoint_id, ordering_key__isnull=False)
-    pending = deliveries.filter(destination_id=endpoint_id, status=DeliveryStatus.PENDING)
+    pending = deliveries.filter(destination_id=endpoint_id, status=Status.PENDING)
 
     def write() -> bool:
         with database.transaction() as cursor:
@@ -124,7 +124,7 @@ def _settle_failure(store: DeliveryStore, sent: Sent, revision: int | None) -> N
     if revision != target.revision and (delay is not None or result.status == GONE):
         delay = timedelta(0)
     if delay is None:
-        store.end(delivery, DeliveryStatus.DEAD, attempts, result.summary)
+        store.end(delivery, Status.DEAD, attempts, result.summary)
     else:
         store.retry(delivery, delay, attempts, result.summary)
 

@@ -26,7 +26,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery, DeliveryStatus, Destination
+from django_outbox.models import Delivery, Destination, Status
 from django_outbox.webhooks.outgoing.models import KIND, Attempt, Endpoint, EndpointState
 
 _FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
@@ -42,7 +42,7 @@ def _pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
     """Return an endpoint's pending deliveries, earliest due time first. Blocked and parked ones are left out."""
     return Delivery.objects.filter(
         destination_id=endpoint_id,
-        status=DeliveryStatus.PENDING,
+        status=Status.PENDING,
         is_paused=False,
         queue="",
         niceness=0,

@@ -18,7 +18,7 @@ from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionErro
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tenancy import UnknownTenant
-from django_outbox.models import DeliveryStatus
+from django_outbox.models import Status
 from django_outbox.tenants import TenantRefused, refuse_foreign
 from django_outbox.webhooks.outgoing.cursors import Cursors
 from django_outbox.webhooks.outgoing.dispatch import Channel, Job
@@ -160,13 +160,13 @@ class Turn:
         message, store = delivery.message, self._store
         if message is None:
             reason = "the message is no longer in the outbox"
-            store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason)
+            store.end(delivery, Status.DEAD, delivery.failures, reason)
         else:
             try:
                 refuse_foreign(message)
                 return Job(delivery, str(message.id), self._build(message))
             except TenantRefused as error:
-                store.end(delivery, DeliveryStatus.DEAD, delivery.failures, str(error), error.cause)
+                store.end(delivery, Status.DEAD, delivery.failures, str(error), error.cause)
             except (EncryptionError, UnknownTenant, ValueError, RecursionError) as error:
                 self._unsendable(delivery, error)
         self.settled(delivery)
@@ -176,7 +176,7 @@ class Turn:
         reason = f"the payload could not be read ({class_name(error)})"
         is_final = isinstance(error, DecryptionFailed | KeyDestroyed)
         if is_final or not isinstance(error, EncryptionError):
-            self._store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason)
+            self._store.end(delivery, Status.DEAD, delivery.failures, reason)
         else:  # This is not the endpoint's fault, so no attempt is counted.
             self._store.retry(delivery, KEY_WAIT, delivery.failures, reason)
         logger.error(

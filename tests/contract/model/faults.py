@@ -24,9 +24,7 @@ class Fault(NamedTuple):
 
 FAULTS = {
     # Claims.
-    "leased-messages-are-claimed": Fault(
-        "relay", "{due}(lease_expires_at IS NULL OR", "{due}(TRUE OR"
-    ),
+    "leased-messages-are-claimed": Fault("relay", "AND {due}{is_unleased}", "AND {due}TRUE"),
     "crash-counts-as-a-publish-attempt": Fault("relay", "attempts -= uncounted", "uncounted = 0"),
     "sender-starts-nothing": Fault(
         "sender",
@@ -69,8 +67,8 @@ FAULTS = {
     ),
     "requeued-deliveries-are-not-blocked": Fault(
         "worker",
-        "default=Value(DeliveryStatus.BLOCKED.value)",
-        "default=Value(DeliveryStatus.PENDING.value)",
+        "default=Value(Status.BLOCKED.value)",
+        "default=Value(Status.PENDING.value)",
     ),
     "requeued-deliveries-wait-for-later-ones": Fault(
         "worker", "if pk > first_ids[key]}", "if False}"
@@ -102,7 +100,7 @@ FAULTS = {
     ),
     "claimed-messages-are-cancellable": Fault("relay", '_has("leased_by", ""), ', ""),
     "replace-keeps-the-old-message": Fault(
-        "relay", 'withdraw(database, waiting, f"{REPLACED}{message.message_id}")', "pass"
+        "relay", "withdraw(database, waiting, successor=message.message_id)", "pass"
     ),
     "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
     "claims-ignore-a-stop": Fault("worker", "if leased.delivery.is_stopped:", "if False:"),
@@ -134,8 +132,8 @@ FAULTS = {
     ),
     "discarded-messages-keep-their-token": Fault(
         "relay",
-        '_TAKEN_AWAY = {"available_at": DatabaseNow(), "lease_token": None, "lease_expires_at": None}',
-        '_TAKEN_AWAY = {"available_at": DatabaseNow()}',
+        '_TAKEN_AWAY = {**_DUE_NOW, "lease_token": None, "lease_expires_at": None}',
+        "_TAKEN_AWAY = _DUE_NOW",
     ),
     "discarding-unblocks-nothing": Fault(
         "worker", "then=False), default=True),", "then=False), default=False),"
@@ -145,8 +143,8 @@ FAULTS = {
     ),
     "running-deliveries-are-discardable": Fault(
         "worker",
-        "may(Verb.DISCARD, Delivery) & ~State.DISCARDED.condition",
-        "State.DEAD.condition | _OPEN",
+        "may(Verb.DISCARD, Delivery) & ~conditions.DISCARDED",
+        "conditions.DEAD | OPEN",
     ),
     "requeued-messages-lose-their-place": Fault(
         "relay", 'default=F("created_at")', "default=DatabaseNow()"
@@ -178,7 +176,7 @@ FAULTS = {
     ),
     "ended-deliveries-are-marked-as-dead": Fault(
         "operator",
-        "(deliveries, _OPEN, {**_ENDED, **values})",
+        "(deliveries, OPEN, {**_ENDED, **values})",
         "(deliveries, Q(), {**_ENDED, **values})",
     ),
     "open-deliveries-stop-blocking": Fault(
@@ -218,8 +216,8 @@ FAULTS = {
     ),
     "reasons-count-as-attempts": Fault(
         "recovery Calls",
-        '_any(_has("last_error", ""), _starts_with("last_error", NOTE))',
-        '_has("last_error", "")',
+        '_has("replayed_at", None))',
+        '_has("replayed_at", None), _has("discard_reason", None))',
     ),
     "forced-replays-include-discards": Fault(
         "recovery Deliveries", "stays = may(Verb.RESTORE, Delivery)", "stays = Q(pk=None)"

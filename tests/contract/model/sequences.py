@@ -28,6 +28,7 @@ from tests.contract.model.reference import (
     SUCCEED,
     TASKS,
 )
+from tests.contract.model.tables import reword_errors
 
 SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "30"))
 SEED = int(os.environ.get("TEST_SEED", "0"))
@@ -68,6 +69,8 @@ def run_sequence(seed, number, seen):
         chooser = Chooser(outbox, Random(f"{seed} {number}"), *THEMES[number % len(THEMES)])
         while len(outbox.history) <= STEPS:
             chooser.choose()
+            if number % 2 and outbox.open is None:
+                reword_errors(len(outbox.history))
 
 
 class Chooser:

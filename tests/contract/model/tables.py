@@ -45,6 +45,24 @@ def _row(status, attempts, token, *flags):
     )
 
 
+#: Texts that had a meaning up to 0.10.0, and one that never had.
+_MISLEADING = (
+    "No attempt was counted: a relay died or lost its lease, so the message is published alone",
+    "A relay died or lost its lease, so the message was published alone",
+    "discarded: cancelled by the application",
+    "discarded: replaced by message 7",
+    "the message expired before it was sent",
+    "the handler ran for longer than CONSUMER_TIMEOUT, attempt 1",
+    "something else",
+)
+
+
+def reword_errors(step):
+    """Give every stored error another text, which must not change any behaviour."""
+    for model in (OutboxMessage, Delivery):
+        model.objects.exclude(last_error="").update(last_error=_MISLEADING[step % len(_MISLEADING)])
+
+
 class Tables:
     def __init__(self):
         self.numbers = {}

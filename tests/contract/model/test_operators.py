@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from django_outbox.deliveries.lifecycle import State
+from django_outbox.operations.messages.delivery_states import State
 from tests.contract.model.operators import (
     ACTIONS,
     STATES,

@@ -14,11 +14,7 @@ from django_outbox.deliveries import leases
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.worker import executing
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.models import (
-    Delivery,
-    DeliveryStatus,
-    OutboxMessage,
-)
+from django_outbox.models import Delivery, OutboxMessage, Status
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import outcomes
 from tests.support.durable_steps import (
@@ -46,7 +42,7 @@ def claim(message, *, starts=True):
 
 CHANGES = {
     "change_lane": lambda store, call: store.change_lane(call, "other", 1),
-    "end": lambda store, call: store.end(call, DeliveryStatus.DEAD, 1, "failed"),
+    "end": lambda store, call: store.end(call, Status.DEAD, 1, "failed"),
     "release": lambda store, call: store.release([call]),
     "renew": lambda store, call: store.renew(Delivery.objects.all(), [call.token], MINUTE * 2),
     "retry": lambda store, call: store.retry(call, MINUTE, 1, "failed"),

@@ -13,6 +13,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.utils import timezone
 
+from django_outbox.databases.columns import MESSAGE_STATUSES
 from django_outbox.encryption import keyring, rotation
 from django_outbox.encryption.checks import check_fingerprints
 from django_outbox.encryption.exceptions import StillInUse, UnknownKey
@@ -85,7 +86,7 @@ def convert(source, **options):
 
 @on_every_database_and_mongodb
 def test_messages_in_every_state_and_results_get_the_new_key(database, rings):
-    rows, now = [message(status) for status in Status], timezone.now()
+    rows, now = [message(status) for status in MESSAGE_STATUSES], timezone.now()
     message(payload={"call": "{}"}, topic="durable-task.remind")
     value = encrypted(keyring())["to"]
     for row in rows:
@@ -97,7 +98,7 @@ def test_messages_in_every_state_and_results_get_the_new_key(database, rings):
     assert convert(PayloadSource(), dry_run=True) == (total, total)
     assert convert(PayloadSource(), limit=2) == (total, 0)
     assert PayloadSource().census("default") == rotation.Census({"b": total})
-    for row, status in zip(rows, Status, strict=True):
+    for row, status in zip(rows, MESSAGE_STATUSES, strict=True):
         row.refresh_from_db()
         assert (row.status, decrypted(row.payload, row.message_id)) == (status, '"Ada"')
 

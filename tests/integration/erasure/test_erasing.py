@@ -11,6 +11,7 @@ from django.db import transaction
 from django.db.models.functions import Now
 
 from django_outbox import Message
+from django_outbox.databases.columns import MESSAGE_STATUSES
 from django_outbox.encryption import (
     Erased,
     Subject,
@@ -73,7 +74,7 @@ def test_columns_history_and_messages_in_every_state_are_erased():
     for person in (ada, bob):
         Visit.objects.create(patient=person, notes=person.name).save()
         for topic in (OWN, SHARED):
-            for status in Status:
+            for status in MESSAGE_STATUSES:
                 rows[person].append(admit(person, topic))
                 at = Now() if status == Status.PUBLISHED else None
                 OutboxMessage.objects.filter(pk=rows[person][-1].pk).update(

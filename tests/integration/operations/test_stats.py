@@ -9,6 +9,7 @@ import pytest
 from django.utils import timezone
 
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.columns import MESSAGE_STATUSES
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.monitoring import stats
 from django_outbox.operations.monitoring.stats import Count, OpenCalls, collect_stats
@@ -72,7 +73,7 @@ def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
 def test_at_most_ten_statements(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 1)
     monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 1)
-    for status in [*Status, *Status]:
+    for status in [*MESSAGE_STATUSES, *MESSAGE_STATUSES]:
         stored(status)
     backing_off()
     with explained() as statements:

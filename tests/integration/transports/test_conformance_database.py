@@ -13,7 +13,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import TransportConformance
@@ -77,7 +77,7 @@ class TestDatabase(TransportConformance):
         source._release_lost = lambda: None
 
     def dead_letters(self):
-        dead = Delivery.objects.filter(status=DeliveryStatus.DEAD)
+        dead = Delivery.objects.filter(status=Status.DEAD)
         return [(str(each.message_id), each.last_error) for each in dead]
 
     def refusing_writes(self):

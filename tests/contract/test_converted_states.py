@@ -1,0 +1,123 @@
+"""The migration gives the states that 0.10.0 has hidden their own columns."""
+
+from datetime import UTC, datetime, timedelta
+from importlib import import_module
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+from django.apps import apps
+
+from django_outbox.deliveries.recovery.stages import Stage, Work, stage_of
+from django_outbox.models import Delivery, Destination, OutboxMessage
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
+
+migration = import_module("django_outbox.migrations.0053_convert_states")
+DUE = datetime(2026, 2, 28, 23, 59, 58, 123_000, tzinfo=UTC)
+PARKED = DUE.replace(year=9226)
+NOTHING = {"last_cause": "", "discard_reason": None}
+ERRORS = [
+    ("discarded", "discarded: cancelled by the application", {"last_cause": "cancelled"}),
+    ("discarded", "discarded: replaced by message 7", {"last_cause": "replaced"}),
+    ("discarded", "discarded: OPS-7", {"last_error": "", "discard_reason": "OPS-7"}),
+    ("discarded", "nack\ndiscarded: OPS-8", {"last_error": "nack", "discard_reason": "OPS-8"}),
+    (
+        "discarded",
+        'discarded: "Cancelled by the application, I think"',
+        {"last_error": "", "discard_reason": "Cancelled by the application, I think"},
+    ),
+    ("discarded", 'discarded: "quoted"', {"last_error": "", "discard_reason": '"quoted"'}),
+    ("pending", "nack\ndiscarded: restored since", {"last_error": "nack"}),
+    ("dead", "it was not discarded: nobody looked", {}),
+]
+
+
+def convert(database):
+    for _ in range(2):  # An interrupted run is repeated.
+        migration.convert(apps, SimpleNamespace(connection=database.connection))
+
+
+def message(**columns):
+    return OutboxMessage.objects.create(message_id=uuid4(), **{"payload": {}, **columns})
+
+
+def delivery(message_id=None, **columns):
+    ledger, _ = Destination.objects.get_or_create(name="ledger")
+    return Delivery.objects.create(destination=ledger, message_id=message_id or uuid4(), **columns)
+
+
+def assert_converted(database, create, cases, unset):
+    rows = [create(status=status, last_error=error) for status, error, _ in cases]
+    convert(database)
+    for row, (_, error, changed) in zip(rows, cases, strict=True):
+        expected = {**NOTHING, **unset, "last_error": error, **changed}
+        assert type(row).objects.values(*expected).get(pk=row.pk) == expected
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(migration, "ROWS", 2)
+
+
+@on_every_database_and_mongodb
+def test_the_errors_of_messages_are_converted(database):
+    cases = [
+        *ERRORS,
+        ("pending", migration.SUSPECT, {"last_attempt": "suspect"}),
+        ("pending", migration.ALONE, {"last_attempt": "alone"}),
+        ("pending", "No attempt was counted: the broker is down", {"last_attempt": "not_counted"}),
+        ("discarded", migration.EXPIRED, {"last_cause": "expired"}),
+    ]
+    assert_converted(database, message, cases, {"last_attempt": None})
+
+
+@on_every_database
+def test_the_errors_of_deliveries_are_converted(database):
+    cases = [
+        *ERRORS,
+        ("done", "discarded: no replay", {"last_error": "", "discard_reason": "no replay"}),
+        ("pending", f"{migration.OVERDUE}3", {"overdue_attempt": 3}),
+        ("pending", f"{migration.OVERDUE}3 of 5", {}),
+    ]
+    assert_converted(database, delivery, cases, {"overdue_attempt": None})
+
+
+@on_every_database_and_mongodb
+def test_paused_messages_get_their_due_time_back(database):
+    for due in (PARKED, DUE, PARKED, PARKED):
+        message(available_at=due)
+    convert(database)
+    rows = OutboxMessage.objects.order_by("id").values_list("available_at", "is_paused")
+    assert list(rows) == [(DUE, True), (DUE, False), (DUE, True), (DUE, True)]
+    assert OutboxMessage.objects.due().count() == 1
+
+
+@on_every_database
+def test_only_a_pending_delivery_stays_paused(database):
+    for status in ("pending", "discarded"):
+        delivery(status=status, available_at=PARKED)
+    convert(database)
+    rows = Delivery.objects.order_by("id").values_list("available_at", "is_paused")
+    assert list(rows) == [(DUE, True), (DUE, False)]
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    ("counter", "requeue", "stage"),
+    [
+        (1, {}, Stage.WITHDRAWN),
+        (2, {"requeues": 1, "requeued_at": DUE}, Stage.WITHDRAWN),
+        (1, {"requeues": 1, "requeued_at": DUE}, Stage.UNTRIED),
+        (1, {"requeues": 1}, Stage.UNTRIED),
+    ],
+)
+def test_a_revoke_still_counts_until_a_requeue(database, counter, requeue, stage):
+    topic = "durable-task.shop.pay"
+    call = message(kind="durable_task", topic=topic, payload={"task": "pay", "revoked": counter})
+    event = message(payload={"revoked": 1})
+    delivery(call.message_id, topic=topic, created_at=DUE - timedelta(days=1), **requeue)
+    convert(database)
+    call.refresh_from_db()
+    assert call.payload == {"task": "pay"}
+    assert stage_of(Work(call, Delivery.objects.get())) is stage
+    assert OutboxMessage.objects.get(revoked_at=None).payload == event.payload
