@@ -311,6 +311,7 @@ CHANGES_STATE = {
     "deliveries.lifecycle": "deliveries",
     "deliveries.vendors": "deliveries",
     "migrations.0042_dead_deliveries_block": "deliveries, once",
+    "migrations.0053_convert_states": "outbox messages and deliveries, once",
     "idempotency.calls": "external calls",
     "webhooks.outgoing.schedule": "destinations",
 }

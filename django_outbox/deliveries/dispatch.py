@@ -19,7 +19,7 @@ from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import Finder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
+from django_outbox.deliveries.limits import Limiter, is_limited
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.routing import TASK_CONSUMER as TASK_CONSUMER
@@ -167,7 +167,7 @@ class Claimer:
         was paused or resumed. If so, another attempt may find more work at once.
         """
         self._least_used = 0.0
-        self._served: dict[tuple[int, str, int], float] = {}
+        self._served: dict[tuple[int, str, str], float] = {}
         """The monotonic time of the last claim for each destination id, task queue and limited task.
 
         The queue that has waited longest is served first.
@@ -267,8 +267,8 @@ class Claimer:
             lanes,
             key=lambda lane: (
                 self.paces[lane.name].used,
-                lane.niceness - offset_of(lane),
-                self._served.get((lane.destination_id, lane.queue, offset_of(lane)), 0.0),
+                lane.niceness,
+                self._served.get((lane.destination_id, lane.queue, lane.limited_task), 0.0),
             ),
         )
 
@@ -298,7 +298,7 @@ class Claimer:
         if not claimed:
             limiter.give_back()
             return None
-        self._served[lane.destination_id, lane.queue, offset_of(lane)] = began
+        self._served[lane.destination_id, lane.queue, lane.limited_task] = began
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += CLAIM_SECONDS / 100 + limiter.seconds_to_start
         is_full = len(claimed) >= rows or limiter.has_diverted

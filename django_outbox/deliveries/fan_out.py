@@ -10,13 +10,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from hashlib import blake2b
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias, set_to
-from django_outbox.deliveries.limits import offset_for, task_name
+from django_outbox.deliveries.limits import task_name
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
@@ -73,9 +74,9 @@ def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
     relayed = _relayed.get()
     if relayed is None:
         return
-    keys = {(row.destination_id, row.queue, row.niceness) for row in rows}
-    for destination_id, queue, niceness in keys:
-        relayed.lanes.add(Lane(destination_id, names[destination_id], queue, niceness, 0.0))
+    keys = {(row.destination_id, row.queue, row.niceness, row.limited_task) for row in rows}
+    for destination_id, queue, niceness, task in keys:
+        relayed.lanes.add(Lane(destination_id, names[destination_id], queue, niceness, 0.0, 0, task))
 
 
 def fan_out(
@@ -100,7 +101,7 @@ def fan_out(
 def new_deliveries(pairs: Iterable[tuple[Message, Iterable[int]]], alias: str) -> list[NewDelivery]:
     """Return the deliveries that ``fan_out()`` would insert into the database ``alias``."""
     routes = outbox_settings().routes
-    offsets: dict[tuple[int, str], int] = {}
+    runs_tasks = cache(partial(_runs_tasks, alias))
     has_limits: dict[str, bool] = {}
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
@@ -111,21 +112,16 @@ def new_deliveries(pairs: Iterable[tuple[Message, Iterable[int]]], alias: str) -
         queue, niceness, limited_task, is_offered = _placement_of(message, has_limits)
         size = len(message.body)
         for destination_id in destination_ids:
-            offset = 0
-            if limited_task:
-                if (destination_id, limited_task) not in offsets:
-                    found = _offset_at(alias, destination_id, limited_task)
-                    offsets[destination_id, limited_task] = found
-                offset = offsets[destination_id, limited_task]
             row = NewDelivery(
                 destination_id,
                 message.id,
                 message.topic,
                 size,
                 queue,
-                niceness + offset,
+                niceness,
                 key,
                 blocks_when_dead,
+                limited_task if limited_task and runs_tasks(destination_id) else "",
                 is_offered,
             )
             rows.append(row)
@@ -164,14 +160,12 @@ def stored_queue(name: str) -> str:
     return fitted(name, QUEUE_LENGTH)
 
 
-def _offset_at(alias: str, destination_id: int, task: str) -> int:
-    """Return what a limited task adds to its niceness, which is 0 unless this destination runs it."""
+def _runs_tasks(alias: str, destination_id: int) -> bool:
+    """Return whether the destination runs tasks. Their limits do not apply to a publisher of them."""
     runner = Destination.objects.using(alias).filter(
         pk=destination_id, kind=DestinationKind.CONSUMER, name__in=TASK_CONSUMERS
     )
-    if not runner.exists():
-        return 0
-    return offset_for(store_for(alias), destination_id, task)
+    return runner.exists()
 
 
 class _Placement(NamedTuple):

@@ -143,8 +143,8 @@ class LaneFinder:
         for payload in payloads:
             try:
                 lanes = [
-                    Lane(pk, name, queue, niceness, 0.0, since)
-                    for pk, name, queue, niceness, since in json.loads(payload)
+                    Lane(pk, name, queue, niceness, 0.0, since, task)
+                    for pk, name, queue, niceness, since, task in json.loads(payload)
                 ]
             except ValueError, TypeError:  # It is empty, or from another release.
                 self.is_unsure = True

@@ -172,6 +172,7 @@ class ClaimedDelivery:
     """Whether the application had revoked the call before this claim, and since its last requeue."""
     queue: str = ""
     niceness: int = 0
+    limited_task: str = ""
     may_have_run: bool = False
     """Whether the handler, publisher or endpoint may have been given the message under this lease.
 
@@ -985,7 +986,7 @@ class Lifecycle(DeliveryTable):
 
     # Limits.
 
-    def divert(self, lane: Q, topic: str, offset: int) -> int:
+    def divert(self, lane: Q, topic: str, task: str) -> int:
         """Move due deliveries of a limited task to its own lane, and return their number.
 
         Like ``park()``, one call inspects only the first 1,000 that match ``lane``.
@@ -997,7 +998,7 @@ class Lifecycle(DeliveryTable):
                 first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
                 ids = [pk for pk, row_topic in first if row_topic == topic]
                 rows = lock_matching(self._rows, ids, lane & conditions.DUE)
-                count = rows.update(niceness=F("niceness") + offset)
+                count = rows.update(limited_task=task)
                 if count:
                     self.wake(ids)
                 return count
@@ -1013,7 +1014,7 @@ class Lifecycle(DeliveryTable):
         One of them becomes due after ``probe_in``, in case no other delivery has been lined up.
         """
         due = self._rows.filter(which, conditions.DUE)
-        in_order = due.order_by("queue", "niceness", "available_at")
+        in_order = due.order_by(*LANE_ORDER)
         ids = list(in_order.values_list("id", flat=True)[:ROWS_PER_STATEMENT])
         count = self._move(ids, conditions.DUE, HOLD)
         self._move(ids[:1], _HELD_BACK, probe_in)

@@ -7,8 +7,9 @@ Surveys report the lane as not due until then, so waiting neither reads nor writ
 A rate is enforced from the time of the last start. With a bucket of tokens, a quiet time would save
 up a burst of calls.
 
-Django tasks share their lanes, so the fan-out gives a limited task lanes of its own. If the limit or the
-postponement came later, the claim that meets its deliveries *diverts* them there.
+Django tasks share their lanes, so the fan-out gives a limited task lanes of its own, by storing its name in
+``Delivery.limited_task``. If the limit or the postponement came later, the claim that meets its deliveries
+*diverts* them there.
 See docs/decisions/limits.md.
 """
 
@@ -41,9 +42,6 @@ EARLY = timedelta(seconds=0.06)
 RECOUNT = timedelta(seconds=1)
 #: A claim is tried at least this often, so that a deployment with a higher rate takes effect.
 _RETHINK: Final = timedelta(seconds=30)
-#: A task has 201 priorities, so this is the distance between two values of ``Quota.lane_offset``.
-_PRIORITIES: Final = 201
-_LAST_OFFSET: Final = 160 * _PRIORITIES
 #: A rate counts as reached if two starts are at most this many intervals apart.
 _PUNCTUAL: Final = 1.25
 #: For this long after a ``PostponeConsumer``, the interval grows by ``_CAUTION``. A 429 within the
@@ -55,46 +53,26 @@ _CAUTION: Final = 0.1
 _WEIGHT: Final = 0.2
 
 
-def offset_of(lane: Lane) -> int:
-    """Return what a limited task has added to the lane's niceness, or 0 for any other lane."""
-    return round(lane.niceness / _PRIORITIES) * _PRIORITIES
-
-
 def task_name(call: Any) -> str:
     """Return the value of ``Quota.task`` for the payload of a Django task."""
     return str(call.get("task") if isinstance(call, dict) else None)[:255]
 
 
-def offset_for(store: DeliveryStore, destination_id: int, task: str) -> int:
-    """Return the ``lane_offset`` of the task, after giving it one if it has none."""
-    rows = Quota.objects.using(store.database.alias).filter(destination_id=destination_id)
-    tried = 0
-    while True:
-        offsets: dict[str, int] = dict(rows.values_list("task", "lane_offset"))
-        if task in offsets:
-            return offsets[task]
-        last = max([tried, *offsets.values()])
-        if last >= _LAST_OFFSET:  # No offset is left, so the task shares the last one.
-            return last
-        tried = last + _PRIORITIES
-        _create(store, Quota(destination_id=destination_id, task=task, lane_offset=tried))
+def create_quota(store: DeliveryStore, destination_id: int, task: str) -> None:
+    """Create the row of a consumer or a task, unless another worker has just done so."""
+    rows = Quota.objects.using(store.database.alias)
 
-
-def _create(store: DeliveryStore, quota: Quota) -> None:
     def insert() -> None:
         with store.database.transaction():
-            quota.save(using=store.database.alias, force_insert=True)
+            rows.create(destination_id=destination_id, task=task)
 
-    # Another worker may have stored the same task, or have given this offset to another task.
-    taken = Q(task=quota.task) | Q(lane_offset=quota.lane_offset)
-    rivals = Quota.objects.using(store.database.alias).filter(destination_id=quota.destination_id)
-    with unless_stored(rivals.filter(taken)):
+    with unless_stored(rows.filter(destination_id=destination_id, task=task)):
         store.database.retrying(insert)
 
 
 def is_limited(consumer: Consumer, lane: Lane) -> bool:
     """Return whether the lane's deliveries must be claimed with ``Limiter.claim()``."""
-    return bool(consumer.options_for(None).limits or offset_of(lane))
+    return bool(consumer.options_for(None).limits or lane.limited_task)
 
 
 def limits_of(quota: Quota) -> SharedLimits:
@@ -104,11 +82,8 @@ def limits_of(quota: Quota) -> SharedLimits:
 
 def governs_any(quota: Quota) -> bool:
     """Return whether a task's own lanes have open deliveries. Without a limit, new calls go elsewhere."""
-    lowest = quota.lane_offset - _PRIORITIES // 2
-    highest = quota.lane_offset + _PRIORITIES // 2
     rows = Delivery.objects.using(quota._state.db).open()
-    own = rows.filter(destination_id=quota.destination_id, niceness__range=(lowest, highest))
-    return own.exists()
+    return rows.filter(destination_id=quota.destination_id, limited_task=quota.task).exists()
 
 
 def taken_places(quota: Quota) -> dict[str, list[int]]:
@@ -188,11 +163,11 @@ class Limiter:
             return claimed
 
         try:
-            claimed = self._change(offset_of(self._lane), take)
+            claimed = self._change(self._lane.limited_task, take)
         except DatabaseError as error:
             if not is_void_plan(error):
                 raise
-            claimed = self._change(offset_of(self._lane), take)  # The store no longer prepares it.
+            claimed = self._change(self._lane.limited_task, take)  # The store no longer prepares it.
         if recheck:
             recheck()
         return claimed
@@ -221,7 +196,7 @@ class Limiter:
 
         def resolve() -> None:
             load()
-            self._change(offset_of(self._lane), correct)
+            self._change(self._lane.limited_task, correct)
             self.is_refused = True
 
         return resolve
@@ -233,7 +208,7 @@ class Limiter:
             return self._admit_tasks(gate, claimed, may_be_held=is_held)
         if claimed and claimed[0].was_limited:  # The status would still name the removed limit.
             with suppress(DatabaseError):  # The next claim tries again.
-                self._change(0, lambda quota, now: self._adopt_limits(quota, None))
+                self._change("", lambda quota, now: self._adopt_limits(quota, None))
         if is_held:
             gate.release(claimed)
             self.is_refused = True
@@ -253,7 +228,7 @@ class Limiter:
             if task in held or self._consumer.options_for(message).limits:
                 own = [call for call in claimed if call.message and call.message.topic == topic]
                 gate.release(own)
-                moved = self._store.divert(self._lane.condition, topic, self._offset(task))
+                moved = self._store.divert(self._lane.condition, topic, task)
                 self.has_diverted |= moved > 0
                 claimed = [call for call in claimed if call not in own]
         return claimed
@@ -278,7 +253,7 @@ class Limiter:
             self._free(quota, now)
 
         if self._limits.max_concurrency:
-            self._change(offset_of(self._lane), free)
+            self._change(self._lane.limited_task, free)
 
     def give_back(self) -> None:
         """Free the claim's place and its start, because its handler will not be called."""
@@ -289,7 +264,7 @@ class Limiter:
             self._free(quota, now)
 
         if self._limits:
-            self._change(offset_of(self._lane), free)
+            self._change(self._lane.limited_task, free)
 
     def hold(self, message: Message, delay: timedelta) -> None:
         """Let no worker claim for the message's consumer or task during ``delay``."""
@@ -300,7 +275,7 @@ class Limiter:
                 quota.not_before = quota.held_until
 
         if not self.is_holding:  # Each message of a batch has the same result.
-            self._change(self._offset(self._task_of(message)), extend)
+            self._change(self._task_of(message), extend)
             self.is_holding = True
 
     def _occupy(self, quota: Quota, claimed: list[ClaimedDelivery], start: datetime) -> None:
@@ -345,16 +320,13 @@ class Limiter:
     def _task_of(self, message: Message) -> str:
         return task_name(message.payload) if self._consumer.has_outages_by_topic else ""
 
-    def _offset(self, task: str) -> int:
-        return offset_for(self._store, self._lane.destination_id, task) if task else 0
-
-    def _change[T](self, offset: int, change: Callable[[Quota, datetime], T]) -> T:
+    def _change[T](self, task: str, change: Callable[[Quota, datetime], T]) -> T:
         """Lock the quota's row, call ``change`` with it and the database's time, and save it."""
         database = self._store.database
 
         def locked() -> T:
             with self._store.claiming():
-                quota = self._rows().select_for_update().get(lane_offset=offset)
+                quota = self._rows().select_for_update().get(task=task)
                 before = dict(vars(quota))
                 result = change(quota, read_clock(database.alias))
                 changed = [name for name, value in before.items() if getattr(quota, name) != value]
@@ -364,10 +336,7 @@ class Limiter:
         try:
             return database.retrying(locked)
         except Quota.DoesNotExist:
-            # A task's row is missing only if a rollback has dropped the table.
-            task = str(offset) if offset else ""
-            missing = Quota(destination_id=self._lane.destination_id, lane_offset=offset, task=task)
-            _create(self._store, missing)
+            create_quota(self._store, self._lane.destination_id, task)
             return database.retrying(locked)
 
     def _rows(self) -> QuerySet[Quota]:

@@ -1,7 +1,7 @@
 """Find the deliveries that a worker, a relay or a webhook sender should claim next.
 
-A *lane* is the set of pending deliveries that have the same destination, task queue and priority. A
-worker first lists the lanes, which reads one index entry for each, and then claims from one of
+A *lane* is the set of pending deliveries that have the same destination, task queue, priority and limited
+task. A worker first lists the lanes, which reads one index entry for each, and then claims from one of
 them. Neither step reads deliveries that are blocked or parked, are waiting for a retry or belong to
 another lane.
 """
@@ -38,8 +38,8 @@ from django_outbox.messages.routing import (
 )
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
 
-#: The destination id, the task queue and the niceness of a lane.
-type LaneKey = tuple[int, str, int]
+#: The destination id, the task queue, the niceness and the limited task of a lane.
+type LaneKey = tuple[int, str, int, str]
 
 
 class Lane(NamedTuple):
@@ -62,6 +62,8 @@ class Lane(NamedTuple):
 
     A claim reads no index entries before it.
     """
+    limited_task: str = ""
+    """The task that has this lane to itself because of its limits, if any."""
 
     @property
     def is_durable(self) -> bool:
@@ -76,12 +78,12 @@ class Lane(NamedTuple):
     @property
     def key(self) -> LaneKey:
         """The values that identify this lane."""
-        return self.destination_id, self.queue, self.niceness
+        return self.destination_id, self.queue, self.niceness, self.limited_task
 
     @property
     def condition(self) -> Q:
-        """A filter for the deliveries with this destination, task queue and priority."""
-        return Q(destination_id=self.destination_id, queue=self.queue, niceness=self.niceness)
+        """A filter for the deliveries of this lane, whatever their state is."""
+        return Q(destination_id=self.destination_id, queue=self.queue, niceness=self.niceness, limited_task=self.limited_task)
 
 
 class Survey(NamedTuple):
@@ -99,11 +101,10 @@ class Survey(NamedTuple):
     """
 
 
-def quota_of(destination: str, niceness: str, column: str = "not_before") -> str:
+def quota_of(destination: str, task: str, column: str = "not_before") -> str:
     """Return a subquery for a column of the lane's ``Quota``, which is NULL if it has none."""
     return f"""(
-    SELECT {column} FROM {{quotas}} AS quota WHERE quota.destination_id = {destination}
-        AND lane_offset BETWEEN {niceness} - 100 AND {niceness} + 100
+    SELECT {column} FROM {{quotas}} AS quota WHERE quota.destination_id = {destination} AND task = {task}
 )"""
 
 
@@ -114,10 +115,12 @@ anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_runni
 anchor.stop_requested_at IS NOT NULL,
 (SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now},
 (SELECT max_rate <> '' OR max_concurrency IS NOT NULL FROM {quotas}
-    WHERE destination_id = anchor.destination_id AND lane_offset = 0),
+    WHERE destination_id = anchor.destination_id AND task = ''),
 anchor.requeues, coalesce(anchor.requeued_at < message.revoked_at, message.revoked_at IS NOT NULL),
-anchor.queue, anchor.niceness
+anchor.queue, anchor.niceness, anchor.limited_task
 """
+#: The parameters are those of ``Lane.key``.
+_OF_LANE: Final = f"{UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND limited_task = %s"
 _PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
 SELECT id, name, {until_not_before}, (
@@ -127,17 +130,18 @@ SELECT id, name, {until_not_before}, (
 FROM {destinations} AS destination WHERE kind = %s
 """
 _FIRST_OF_LANE: Final = f"""
-SELECT lane.*, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")} FROM (
-    SELECT destination_id, queue, niceness, {{until_available}} AS due_in FROM {{table}} {{due_index}}
+SELECT lane.*, {quota_of("lane.destination_id", "lane.limited_task", "{until_not_before}")} FROM (
+    SELECT destination_id, queue, niceness, limited_task, {{until_available}} AS due_in
+    FROM {{table}} {{due_index}}
     WHERE {UNPAUSED} AND destination_id = %s AND {{after}} AND {FREE}
     ORDER BY {{lane_order}} LIMIT 1
 ) AS lane
 """
 _FIRST_FROM: Final = f"""
-SELECT %s, due_in, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")}, due_since FROM (
-    SELECT destination_id, niceness, {{until_available}} AS due_in, {{due_since}} AS due_since
+SELECT %s, due_in, {quota_of("lane.destination_id", "lane.limited_task", "{until_not_before}")}, due_since FROM (
+    SELECT destination_id, limited_task, {{until_available}} AS due_in, {{due_since}} AS due_since
     FROM {{table}} {{due_index}}
-    WHERE {UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND {{since}} {{wanted}}
+    WHERE {_OF_LANE} AND {{since}} {{wanted}}
     ORDER BY available_at LIMIT 1
 ) AS lane
 WHERE %s IN ('', (SELECT name FROM {{destinations}} WHERE id = lane.destination_id))
@@ -147,7 +151,7 @@ DUE: Final = f"""
 SELECT id, size, is_running OR was_interrupted AS is_suspect,
     started_at IS NULL AND stop_requested_at IS NULL AS is_new
 FROM {{table}} {{due_index}}
-WHERE {UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s
+WHERE {_OF_LANE}
     AND (%s OR NOT is_running) AND {{since}} available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
 """
@@ -198,7 +202,7 @@ NOTHING_PAUSED: Final = f"""NOT EXISTS (
     SELECT 1 FROM {{pauses}} WHERE (topics <> '' OR {RUNS_CALLS}) AND (ends_at IS NULL OR ends_at > {{now}})
 )"""
 IS_NEW_CALL: Final = (
-    "started_at IS NULL AND stop_requested_at IS NULL AND niceness BETWEEN -100 AND 100"
+    "started_at IS NULL AND stop_requested_at IS NULL AND limited_task = ''"
 )
 #: A call that is marked as running is never free, because only a keeper decides that its worker has died.
 OFFERED_CALL: Final = f"""
@@ -209,7 +213,7 @@ SELECT id, {IS_NEW_CALL} AND {NOTHING_PAUSED} AS may_start,
 FROM {{table}} WHERE message_id = %s {{skip_locked}}
 """
 _IN_LANE: Final = f"""
-{UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND available_at BETWEEN %s AND %s
+{_OF_LANE} AND available_at BETWEEN %s AND %s
 """
 # These two read the front of a lane. Their ``wanted`` must be true for nearly all of a backlog, or they read it all.
 _FRONT: Final = f"""
@@ -287,18 +291,24 @@ class DeliveryStore(Lifecycle):
         # If one condition covered both the next priority and the next queue, the databases
         # would read all deliveries of a group to find its end.
         next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
+        next_task = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness = %s AND limited_task > %s")
         next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
         lanes: list[Lane] = []
         seen_queues: set[tuple[int, str]] = set()
+        seen_priorities: set[tuple[int, str, int]] = set()
         queries = [(first_lane, [destination_id]) for destination_id in destinations]
         while queries:
             rows = _union(cursor, queries)
             queries = []
-            for destination_id, queue, niceness, due_in, limited in rows:
+            for destination_id, queue, niceness, task, due_in, limited in rows:
                 name, waits = destinations[destination_id]
                 due_in = max(seconds for seconds in (due_in, waits, limited) if seconds is not None)
-                lanes.append(Lane(destination_id, name, queue, niceness, float(due_in)))
-                queries.append((next_priority, [destination_id, queue, niceness]))
+                lanes.append(Lane(destination_id, name, queue, niceness, float(due_in), 0, task))
+                if name in TASK_CONSUMERS:
+                    queries.append((next_task, [destination_id, queue, niceness, task]))
+                if (destination_id, queue, niceness) not in seen_priorities:
+                    seen_priorities.add((destination_id, queue, niceness))
+                    queries.append((next_priority, [destination_id, queue, niceness]))
                 if (destination_id, queue) not in seen_queues:
                     seen_queues.add((destination_id, queue))
                     queries.append((next_queue, [destination_id, queue]))
@@ -407,11 +417,11 @@ class DeliveryStore(Lifecycle):
         ``names`` has the names of their destinations by id.
         """
         rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
-        columns = ("destination_id", "queue", "niceness", "available_at")
+        columns = ("destination_id", "queue", "niceness", "limited_task", "available_at")
         lanes = []
-        for pk, queue, niceness, due_at in rows.values_list(*columns):
+        for pk, queue, niceness, task, due_at in rows.values_list(*columns):
             due_since = as_microseconds(as_moment(due_at, self.database.connection))
-            lanes.append(Lane(pk, names[pk], queue, niceness, 0.0, due_since))
+            lanes.append(Lane(pk, names[pk], queue, niceness, 0.0, due_since, task))
         return lanes
 
     def survey_from(
@@ -689,6 +699,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             is_revoked,
             queue,
             niceness,
+            limited_task,
             *message_columns,
         ) = row
         unroutable_for = None
@@ -714,6 +725,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             is_revoked=bool(is_revoked),
             queue=queue,
             niceness=niceness,
+            limited_task=limited_task,
         )
         deliveries.append(delivery)
     return deliveries

@@ -34,6 +34,7 @@ class NewDelivery(NamedTuple):
     niceness: int
     ordering_key: int | None
     blocks_when_dead: bool
+    limited_task: str = ""
     is_offered: bool = False
     """Whether it is a durable call whose caller has sent its envelope."""
 
@@ -167,7 +168,7 @@ class DeliveryTable(ABC):
             "flagged_from": "destination_id = %s AND id >= %s",
             "failures": "anchor.attempts",
             "flagged_order": "id",
-            "lane_order": "queue, niceness, available_at",
+            "lane_order": "queue, niceness, limited_task, available_at",
             "first_by": "id",
             "last_by": "id DESC",
             "is_call": f"topic LIKE '{DURABLE_TASKS}.%%'",

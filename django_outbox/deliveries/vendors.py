@@ -224,13 +224,13 @@ _READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 def _first_of_lane(after: str) -> str:
     """Return a subquery for the first free delivery of the first lane that meets ``after``."""
     return f"""LATERAL (
-    SELECT queue, niceness, available_at FROM {{table}}
+    SELECT queue, niceness, limited_task, available_at FROM {{table}}
     WHERE {UNPAUSED} AND destination_id = previous.id AND {FREE} AND {after}
-    ORDER BY queue, niceness, available_at LIMIT 1
+    ORDER BY {{lane_order}} LIMIT 1
 ) AS first"""
 
 
-_NEXT_LANE: Final = _first_of_lane("(queue, niceness) > (previous.queue, previous.niceness)")
+_NEXT_LANE: Final = _first_of_lane("(queue, niceness, limited_task) > (previous.queue, previous.niceness, previous.limited_task)")
 _SURVEY: Final = f"""
 WITH RECURSIVE destination AS MATERIALIZED (
     SELECT id, name, not_before FROM {{destinations}}
@@ -240,27 +240,27 @@ WITH RECURSIVE destination AS MATERIALIZED (
     UNION ALL
     SELECT id, name, not_before, first.* FROM lane AS previous, {_NEXT_LANE}
 )
-SELECT id, name, queue, niceness,
-    date_part('epoch', greatest(available_at, not_before, {quota_of("lane.id", "lane.niceness")}) - {{now}}),
+SELECT id, name, queue, niceness, limited_task,
+    date_part('epoch', greatest(available_at, not_before, {quota_of("lane.id", "lane.limited_task")}) - {{now}}),
     {MICROSECONDS.format("available_at")}
 FROM lane
 UNION ALL
-SELECT id, name, NULL, NULL, NULL, NULL FROM destination WHERE (
+SELECT id, name, NULL, NULL, NULL, NULL, NULL FROM destination WHERE (
     SELECT id FROM {{table}} WHERE may_unblock AND destination_id BETWEEN destination.id AND destination.id
     ORDER BY destination_id, id LIMIT 1
 ) IS NOT NULL
 """
 _FROM_MICROSECONDS: Final = "('epoch'::timestamptz + {}::bigint * INTERVAL '1 microsecond')"
-_NOT_BEFORE: Final = quota_of("(value->>0)::bigint", "(value->>2)::integer")
+_NOT_BEFORE: Final = quota_of("(value->>0)::bigint", "value->>3")
 _SURVEY_FROM: Final = f"""
 SELECT date_part('epoch', greatest(available_at, {_NOT_BEFORE}) - {{now}}), {MICROSECONDS.format("available_at")},
     {MICROSECONDS.format("{now}")}, number
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL (
     SELECT available_at FROM {{table}}
     WHERE {UNPAUSED} AND destination_id = (value->>0)::bigint AND queue = value->>1
-        AND niceness = (value->>2)::smallint AND available_at >= {_FROM_MICROSECONDS.format("(value->>3)")}
-        AND {{wanted}}
-        AND value->>4 IN ('', (SELECT name FROM {{destinations}} WHERE id = (value->>0)::bigint))
+        AND niceness = (value->>2)::smallint AND limited_task = value->>3
+        AND available_at >= {_FROM_MICROSECONDS.format("(value->>4)")} AND {{wanted}}
+        AND value->>5 IN ('', (SELECT name FROM {{destinations}} WHERE id = (value->>0)::bigint))
     ORDER BY available_at LIMIT 1
 ) AS first ON TRUE
 """
@@ -345,8 +345,8 @@ FROM (TABLE added UNION ALL TABLE taken) AS started LEFT JOIN {{outbox}} AS mess
 _INSERT: Final = """
 INSERT INTO {{table}} ({{new_columns}}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
-    (value->>5)::smallint, (value->>6)::bigint, (value->>7)::boolean,
-    CASE WHEN (value->>8)::boolean THEN {{now}} END,
+    (value->>5)::smallint, (value->>6)::bigint, (value->>7)::boolean, value->>8,
+    CASE WHEN (value->>9)::boolean THEN {{now}} END,
     CASE WHEN value->>6 IS NULL THEN 'pending' ELSE 'blocked' END
 FROM jsonb_array_elements(%s::jsonb)
 WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {{destinations}} WHERE id = ANY(%s::bigint[])))
@@ -422,14 +422,15 @@ _WAKE: Final = f"SELECT pg_notify({_CHANNEL}, %s)"
 # is left out.
 _ANNOUNCE: Final = f"""
 SELECT pg_notify({_CHANNEL}, CASE WHEN octet_length(text) < 7900 THEN text ELSE '' END) FROM (
-    SELECT json_agg(json_build_array(destination_id, name, queue, niceness, since))::text AS text FROM (
-        SELECT destination_id, queue, niceness, {MICROSECONDS.format("min(available_at)")} AS since,
+    SELECT json_agg(json_build_array(destination_id, name, queue, niceness, since, limited_task))::text AS text
+    FROM (
+        SELECT destination_id, queue, niceness, limited_task, {MICROSECONDS.format("min(available_at)")} AS since,
             (SELECT CASE WHEN kind = 'consumer' THEN name END FROM {{destinations}} WHERE id = destination_id) AS name
-        FROM changed WHERE status = 'pending' GROUP BY destination_id, queue, niceness
+        FROM changed WHERE status = 'pending' GROUP BY destination_id, queue, niceness, limited_task
     ) AS lane WHERE name IS NOT NULL
 ) AS lanes WHERE text IS NOT NULL
 """
-_ANNOUNCED: Final = "destination_id, queue, niceness, available_at, status"
+_ANNOUNCED: Final = "destination_id, queue, niceness, limited_task, available_at, status"
 _ANNOUNCE_IDS: Final = (
     f"WITH changed AS MATERIALIZED (SELECT {_ANNOUNCED} FROM {{table}} WHERE {{ids}}) {_ANNOUNCE}"
 )
@@ -543,11 +544,11 @@ class PostgreSQLStore(DeliveryStore):
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])
         survey = Survey(lanes=[], to_unblock=[])
-        for destination_id, name, queue, niceness, due_in, due_since in rows:
+        for destination_id, name, queue, niceness, task, due_in, due_since in rows:
             if queue is None:
                 survey.to_unblock.append(destination_id)
             else:
-                survey.lanes.append(Lane(destination_id, name, queue, niceness, due_in, due_since))
+                survey.lanes.append(Lane(destination_id, name, queue, niceness, due_in, due_since, task))
         return survey
 
     def survey_from(

@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-from django_outbox.databases.columns import IndexedBooleanField, OptionalTextField
+from django_outbox.databases.columns import ExactCharField, IndexedBooleanField, OptionalTextField
 from django_outbox.databases.migration_operations import AddMissingField
 
 
@@ -10,6 +10,7 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
+        AddMissingField(model_name="delivery", name="limited_task", field=ExactCharField(blank=True, db_default="", max_length=255, verbose_name="limited task")),
         AddMissingField(
             model_name="delivery",
             name="is_paused",

@@ -1,4 +1,4 @@
-"""Move the states that earlier releases have hidden in due times, errors and payloads into their columns.
+"""Move the states that earlier releases have hidden in due times, errors, payloads and priorities into their columns.
 
 Only rows with such a state are written, a batch at a time. An interrupted run continues with those that are left.
 Web processes of 0.10.0 may change rows meanwhile, so each UPDATE repeats what was read.
@@ -57,6 +57,7 @@ def convert(apps: Any, schema_editor: Any) -> None:
     is_overdue = Q(status__in=("pending", "blocked"), last_error__startswith=OVERDUE)
     name_errors(deliveries, is_overdue, of_delivery)
     name_revokes(messages, deliveries)
+    name_limits(deliveries, apps.get_model("django_outbox", "Quota").objects.using(connection.alias))
 
 
 def batches(rows: Any, *columns: str) -> Iterator[list[Any]]:
@@ -151,6 +152,19 @@ def name_revoke(message: Any, deliveries: Any) -> None:
         message.revoked_at = delivery.requeued_at or delivery.created_at
         deliveries.update(requeued_at=message.revoked_at)
     message.save(update_fields=["payload", "size", "revoked_at"])
+
+
+def name_limits(deliveries: Any, quotas: Any) -> None:
+    """Take the quota's multiple of 201 out of the niceness, which is between -100 and 100."""
+    raised = deliveries.filter(niceness__gt=100)
+    for batch in batches(raised, "destination_id", "niceness"):
+        groups = defaultdict(list)
+        for row in batch:
+            groups[row.destination_id, round(row.niceness / 201) * 201].append(row.id)
+        for (destination_id, offset), ids in groups.items():
+            quota = quotas.filter(destination_id=destination_id, lane_offset=offset).first()
+            task = quota.task if quota else ""  # The next claim then finds the limit.
+            raised.filter(id__in=ids).update(niceness=F("niceness") - offset, limited_task=task)
 
 
 class Migration(migrations.Migration):

@@ -3,7 +3,7 @@ from django.db import migrations, models
 from django_outbox.databases.indexes import VendorIndex
 from django_outbox.databases.migration_operations import ReplaceIndexBesideWriters
 
-LANE_ORDER = ("is_paused", "queue", "niceness", "available_at", "id")
+LANE_ORDER = ("is_paused", "queue", "niceness", "limited_task", "available_at", "id")
 
 
 class Migration(migrations.Migration):

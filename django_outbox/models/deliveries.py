@@ -110,7 +110,7 @@ class DeliveryQuerySet(models.QuerySet["Delivery"]):
 
 
 #: The order of one destination's pending deliveries in their index.
-LANE_ORDER = ("is_paused", "queue", "niceness", "available_at", "id")
+LANE_ORDER = ("is_paused", "queue", "niceness", "limited_task", "available_at", "id")
 
 
 class Delivery(models.Model):
@@ -130,9 +130,11 @@ class Delivery(models.Model):
     message_id = models.UUIDField(_("message id"))
     topic = models.CharField(_("topic"), max_length=255)
     size = models.PositiveIntegerField(_("size in bytes"), default=0, db_default=0)
-    # For Django tasks: the queue, and the negated priority plus any ``Quota.lane_offset``.
+    # For Django tasks: the queue, and the negated priority.
     queue = ExactCharField(_("task queue"), max_length=100, blank=True, db_default="")
     niceness = models.SmallIntegerField(_("niceness"), default=0, db_default=0)
+    # For the call of a task that has a limit or is postponed: the ``Quota.task`` that it waits for.
+    limited_task = ExactCharField(_("limited task"), max_length=255, blank=True, db_default="")
     status = models.CharField(
         _("status"),
         max_length=10,
@@ -214,7 +216,7 @@ class Delivery(models.Model):
             )
         ]
         indexes = [
-            # Claims read one destination, queue and priority at a time.
+            # Claims read one lane at a time.
             VendorIndex(
                 name="django_outbox_delivery_due",
                 fields=["destination", *LANE_ORDER],
@@ -321,8 +323,6 @@ class Quota(models.Model):
     )
     # The import path of a Django task, or empty for all messages of the consumer.
     task = ExactCharField(max_length=255, blank=True)
-    # What is added to the niceness of the task's deliveries, so that they have lanes of their own.
-    lane_offset = models.SmallIntegerField(default=0)
     # No claim can succeed before this time, as far as the last one could tell.
     not_before = models.DateTimeField(db_default=DatabaseNow())
     # The time that PostponeConsumer has asked for.
@@ -346,9 +346,6 @@ class Quota(models.Model):
         constraints = [
             models.UniqueConstraint(
                 name="django_outbox_quota_once", fields=["destination", "task"]
-            ),
-            models.UniqueConstraint(
-                name="django_outbox_quota_lanes", fields=["destination", "lane_offset"]
             ),
         ]
 

@@ -44,7 +44,7 @@ class _Consumers(NamedTuple):
 def hints_for(lanes: Iterable[Lane], unblock_from: int | None = None) -> Hints:
     """Return the hints that name these lanes."""
     named = [
-        (lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since)
+        (lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since, lane.limited_task)
         for lane in lanes
     ]
     return Hints(lanes=named, unblock_from=unblock_from)
@@ -52,7 +52,7 @@ def hints_for(lanes: Iterable[Lane], unblock_from: int | None = None) -> Hints:
 
 def lanes_in(hints: Hints) -> list[Lane]:
     """Return the lanes that the hints name."""
-    return [Lane(pk, name, queue, nice, 0.0, since) for pk, name, queue, nice, since in hints.lanes]
+    return [Lane(pk, name, queue, nice, 0.0, *rest) for pk, name, queue, nice, *rest in hints.lanes]
 
 
 class Waker:

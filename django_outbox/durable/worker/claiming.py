@@ -24,7 +24,7 @@ from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.limits import Limiter, offset_of
+from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.deliveries.store import Lane
@@ -163,7 +163,7 @@ def start(offer: Offer, attempt: DurableAttempt) -> Refusal | None:
     if DURABLE_CONSUMER in pauses.paused.consumers or not gate.admit(lane, own):
         refusal = Refusal.PAUSED
     elif not (
-        limiter.claim(own.copy, may_wait=True) if offset_of(lane) else limiter.admit(gate, own)
+        limiter.claim(own.copy, may_wait=True) if lane.limited_task else limiter.admit(gate, own)
     ):
         refusal = Refusal.LIMITED
     elif not leased.services.admit(gate, own):
@@ -194,7 +194,7 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
 
 
 def _lane_of(delivery: ClaimedDelivery) -> Lane:
-    return Lane(delivery.destination_id, DURABLE_CONSUMER, delivery.queue, delivery.niceness, 0.0)
+    return Lane(delivery.destination_id, DURABLE_CONSUMER, delivery.queue, delivery.niceness, 0.0, 0, delivery.limited_task)
 
 
 def _is_missing(offer: Offer) -> bool:

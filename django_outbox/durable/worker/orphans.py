@@ -19,7 +19,6 @@ from uuid import UUID
 from django_outbox.brokers.celery.log import logger
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.grace import EndedLeases
-from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable import compat
@@ -92,7 +91,7 @@ def _envelope_of(lane: Lane, delivery: Delivery, row: OutboxMessage | None) -> E
         id=delivery.message_id.hex,
         topic=delivery.topic,
         queue=lane.queue,
-        niceness=lane.niceness - offset_of(lane),
+        niceness=lane.niceness,
         payload=row.payload if row else None,
         headers=row.headers if row else {},
         attempts=delivery.attempts,

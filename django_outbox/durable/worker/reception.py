@@ -173,7 +173,7 @@ class Reception:
             offer()
             self.keeper.run_in_outbox(job.outbox, share_progress, _SHARE, ("progress", route))
 
-        lanes = [Lane(*each[:4], due_in=0.0) for each in wake_up.hints.lanes]
+        lanes = [Lane(*each[:4], 0.0, 0, *each[5:]) for each in wake_up.hints.lanes]
         ticket = Ticket(job.outbox, route, read_rows, [each.key for each in lanes])
         has_queued = all(route_of(each).niceness <= route.niceness for each in lanes)
         self.tickets.add_wake_up(ticket, wake_up.sent_at if has_queued else 0.0, ack)

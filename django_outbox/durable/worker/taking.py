@@ -25,7 +25,7 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups, wake_in_background
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.limits import RECOUNT, offset_of
+from django_outbox.deliveries.limits import RECOUNT
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.durable import compat
 from django_outbox.durable.envelopes import Envelope
@@ -47,7 +47,7 @@ _MANY: Final = 20
 
 def route_of(lane: Lane) -> Route:
     """Return the route of the lane's messages."""
-    return Route(lane.queue, lane.niceness - offset_of(lane))
+    return Route(lane.queue, lane.niceness)
 
 
 def wake_for_lane(outbox: OutboxTable, lane: Lane, *, goes_ahead: bool = False) -> None:
@@ -55,7 +55,7 @@ def wake_for_lane(outbox: OutboxTable, lane: Lane, *, goes_ahead: bool = False) 
 
     With ``goes_ahead``, the wake-up gets RabbitMQ's next higher priority, so it passes the lane's route.
     """
-    named = lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since
+    named = (lane.destination_id, lane.name, lane.queue, lane.niceness, lane.due_since, lane.limited_task)
     priority = route_of(lane).priority + (1 if goes_ahead else 0)
     job = Job(Work.CONSUMER, *outbox, lane.name, lane.queue, priority)
     wake_in_background(job, hints=Hints(lanes=[named]))

@@ -105,6 +105,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.delivery.discard_reason",
         "django_outbox.delivery.is_paused",
         "django_outbox.delivery.last_cause",
+        "django_outbox.delivery.limited_task",
         "django_outbox.delivery.offered_at",
         "django_outbox.delivery.outage_failure",
         "django_outbox.delivery.overdue_attempt",

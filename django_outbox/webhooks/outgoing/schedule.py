@@ -46,6 +46,7 @@ def _pending_deliveries(endpoint_id: int | OuterRef) -> QuerySet[Delivery]:
         is_paused=False,
         queue="",
         niceness=0,
+        limited_task="",
     ).order_by("available_at")
 
 

@@ -31,8 +31,9 @@ _MOST_LANES: Final = 500
 #: The name of a ``Work.TICK`` that also enqueues the due schedules.
 SCHEDULES: Final = "schedules"
 
-#: The destination id, consumer name, task queue and niceness of a lane, and a due time as in ``Hints.since``.
-type NamedLane = tuple[int, str, str, int, int]
+#: The destination id, consumer name, task queue and niceness of a lane, a due time as in ``Hints.since``,
+#: and the lane's limited task.
+type NamedLane = tuple[int, str, str, int, int, str]
 
 
 class Work(StrEnum):
@@ -145,7 +146,7 @@ class Hints:
         """Return the hints of one wake-up that replaces two of the same job."""
         # Of two entries for one lane, the one with the earlier time comes last, and is kept.
         lanes = sorted((*self.lanes, *newer.lanes), reverse=True)
-        earliest = {lane[:4]: lane for lane in lanes}
+        earliest = {(lane[:4], lane[5:]): lane for lane in lanes}
         return Hints(
             since=_lowest(self.since, newer.since),
             ids=[*self.ids, *newer.ids][-MOST_IDS:],
