@@ -36,6 +36,7 @@ from django_outbox.databases.connection_cache import (
 )
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes, by_database
 from django_outbox.deliveries.leases import KeptLease
+from django_outbox.models import SharedJob
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.tenants import in_served_outbox
 
@@ -138,7 +139,9 @@ class MainProcess:
     ) -> None:
         """Search the outboxes of one database, unless another worker has done so within the interval."""
         with in_served_outbox():
-            has_turn = take_turn(outboxes[0].database, self._turn, interval)
+            has_turn = take_turn(
+                outboxes[0].database, SharedJob.SEARCH, interval, code_checksum=self._code_checksum
+            )
         if interval and not has_turn:
             return
         for outbox in outboxes:
@@ -154,10 +157,10 @@ class MainProcess:
             self.keeper.run_on_track("history", "", recorder.write, 0, outbox)
 
     @cached_property
-    def _turn(self) -> str:
-        """The name of the search. A worker can act only for the consumers and tasks that its code has."""
+    def _code_checksum(self) -> int:
+        """Workers share a search only if this is equal, because each can act only for its own consumers and tasks."""
         names = [*(consumer.name for consumer in all_consumers()), *self._worker.app.tasks]
-        return f"search {crc32(' '.join(sorted(names)).encode())}"
+        return crc32(" ".join(sorted(names)).encode())
 
     def _outboxes(self) -> dict[str, list[OutboxTable]]:
         with tenants_connection():
@@ -198,7 +201,7 @@ class MainProcess:
         if first is None:
             return
         with shared_connection(first.database), first.served():
-            has_turn = take_turn(first.database, PRUNE_TASK, interval)
+            has_turn = take_turn(first.database, SharedJob.PRUNE, interval)
         if has_turn and interval:
             send_prune_task(self._worker.app.tasks[PRUNE_TASK])
 

@@ -1,27 +1,42 @@
-"""Let the workers take turns at a job, through the rows of the table ``WakeUpCount``."""
+"""Let the workers take turns at a job, through the rows of ``JobTurn``."""
 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
 
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.models import WakeUpCount
+from django_outbox.models import JobTurn, SharedJob
 
 
-def take_turn(alias: str, name: str, interval: timedelta) -> bool:
-    """Return True to only one of the processes that ask about this name during each ``interval``."""
-    row = row_of(alias, name)
-    if row.filter(sent_at__lte=DatabaseNow() - interval).update(sent_at=DatabaseNow()):
+def take_turn(
+    alias: str,
+    job: SharedJob,
+    interval: timedelta,
+    *,
+    code_checksum: int = 0,
+    runner: str = "",
+    queue: str = "",
+    niceness: int = 0,
+    topic: str = "",
+) -> bool:
+    """Return True to only one of the processes that ask about this job during each ``interval``.
+
+    The keyword arguments say what the job is done for. Each combination has its own turns.
+    """
+    key = {
+        "job": job.value,
+        "code_checksum": code_checksum,
+        "runner": fitted(runner, 100),
+        "queue": fitted(queue),
+        "niceness": niceness,
+        "topic": fitted(topic),
+    }
+    row = JobTurn.objects.using(alias).filter(**key)
+    if row.filter(taken_at__lte=DatabaseNow() - interval).update(taken_at=DatabaseNow()):
         return True
     is_new = not row.exists()
     if is_new:
-        database_for(alias).insert_missing([WakeUpCount(job=fitted(name, 255))])
+        database_for(alias).insert_missing([JobTurn(**key)])
     return is_new
-
-
-def row_of(alias: str, name: str) -> Any:
-    """Return a queryset for the row with this name."""
-    return WakeUpCount.objects.using(alias).filter(job=fitted(name, 255))

@@ -60,9 +60,18 @@ from django_outbox.models.processes import (
     HistoryInterval,
     RelayProcess,
     RelayProcessQuerySet,
-    WakeUpCount,
 )
 from django_outbox.models.schedules import Schedule, ScheduleTiming
+from django_outbox.models.workers import (
+    AnnouncedLane,
+    JobTurn,
+    KnownQueue,
+    QueueLease,
+    QueueProgress,
+    RecreatedQueue,
+    SharedJob,
+    UncountedQueue,
+)
 
 __all__ = [
     "BEAT_RELAY",
@@ -71,6 +80,7 @@ __all__ = [
     "REMEMBERED",
     "SILENCE",
     "AggregateCursor",
+    "AnnouncedLane",
     "AuditEntry",
     "AuditOrigin",
     "AuditOutcome",
@@ -90,6 +100,8 @@ __all__ = [
     "FailureOutcome",
     "HistoryInterval",
     "IsBlocked",
+    "JobTurn",
+    "KnownQueue",
     "MessageKey",
     "MessageKeyQuerySet",
     "Outage",
@@ -101,8 +113,11 @@ __all__ = [
     "PauseQuerySet",
     "ProcessedMessage",
     "ProcessedMessageQuerySet",
+    "QueueLease",
+    "QueueProgress",
     "Quota",
     "ReceivedSeries",
+    "RecreatedQueue",
     "RelayProcess",
     "RelayProcessQuerySet",
     "RetiredTenant",
@@ -110,6 +125,7 @@ __all__ = [
     "ScheduleTiming",
     "SentNumber",
     "SentSeries",
+    "SharedJob",
     "Status",
     "StoredDeadLetter",
     "StoredFailure",
@@ -117,6 +133,6 @@ __all__ = [
     "StoredResponseQuerySet",
     "TaskRun",
     "TaskRunQuerySet",
+    "UncountedQueue",
     "UnsentEvent",
-    "WakeUpCount",
 ]

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField, OptionalTextField, UnicodeTextField
+from django_outbox.databases.columns import UnicodeTextField
 from django_outbox.models.features import DATABASE_FEATURES
 
 #: A relay counts as gone after this long without a heartbeat. This is six heartbeat intervals.
@@ -147,29 +147,6 @@ class ConsumerProcess(models.Model):
 
     def __str__(self) -> str:
         return self.name
-
-
-class WakeUpCount(models.Model):
-    """A named time, such as a periodic job's last turn.
-
-    See turns.py and recreated_queues.py.
-    """
-
-    job = ExactCharField(max_length=255, primary_key=True)
-    sent = models.BigIntegerField(default=0)
-    arrived = models.BigIntegerField(default=0)
-    sent_at = models.DateTimeField(db_default=DatabaseNow())
-    # Unused. The web processes of 0.10.0 read it during an upgrade.
-    details = OptionalTextField(null=True, blank=True, editable=False)
-
-    class Meta:
-        required_db_features = DATABASE_FEATURES
-        verbose_name = _("wake-up count")
-        verbose_name_plural = _("wake-up counts")
-        default_permissions = ()
-
-    def __str__(self) -> str:
-        return self.job
 
 
 class HistoryInterval(models.Model):

@@ -1,12 +1,10 @@
 """An outbox's tables belong to one source, and a project with another one is refused."""
 
 import re
-from importlib import import_module
 from io import StringIO
 from uuid import NAMESPACE_URL, uuid5
 
 import pytest
-from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
@@ -15,12 +13,12 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.ownership import TablesOfAnotherProject, owner_of
 from django_outbox.consumers.registry import all_consumers, isolated_registry
 from django_outbox.deliveries.workers import DeliveryWorkers
-from django_outbox.models import AuditEntry, Destination, OutboxMessage, Owner, WakeUpCount
+from django_outbox.models import AuditEntry, Destination, OutboxMessage, Owner
 from django_outbox.operations.deploying import after_migrate, before_migrate
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.loop import Relay
-from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.end_migrate import begin_migrate, end_migrate
 
 pytestmark = pytest.mark.slow
@@ -190,16 +188,3 @@ def test_a_projects_tests_may_override_the_source(database):
         enqueue("invoice.issued", {})
     run("outbox_relay", "--once")
     assert len(locmem.outbox) == 1
-
-
-@on_every_database
-@pytest.mark.parametrize(
-    ("recorded", "owner"), [([], None), (["/shop"], "/shop"), (["/shop", "/staging"], None)]
-)
-def test_the_upgrade_keeps_the_only_recorded_source(database, recorded, owner):
-    for name in ["seen orders", *(f"source {each}" for each in recorded)]:
-        WakeUpCount.objects.create(job=name)
-    migration = import_module("django_outbox.migrations.0038_owner")
-    migration.choose_owner(apps, connection.schema_editor())
-    assert owner_of("default") == owner
-    assert WakeUpCount.objects.get().job == "seen orders"

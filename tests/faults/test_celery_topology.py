@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 
 from django_outbox.brokers.rabbitmq.topology import declare
-from django_outbox.models import Delivery, WakeUpCount
+from django_outbox.models import Delivery, KnownQueue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from tests.support.called import BOOK, called, on_brokers
@@ -97,7 +97,7 @@ def test_the_queues_are_created_whenever_the_worker_connects(plant, start, worke
 @pytest.mark.full
 def test_a_broker_that_was_emptied_between_two_workers_is_reported_after_both(plant, start):
     first = start()
-    wait_until(WakeUpCount.objects.filter(job=f"seen {plant.queue}").exists, "the queue is known")
+    wait_until(KnownQueue.objects.filter(queue=plant.queue).exists, "the queue is known")
     first.stop()
     plant.remove()
     second = start()

@@ -8,9 +8,8 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_outbox.celery_workers.turns import row_of
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.models import OutboxMessage, StoredDeadLetter, WakeUpCount
+from django_outbox.models import OutboxMessage, QueueLease, StoredDeadLetter
 from django_outbox.tenants import TENANT_HEADER
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
@@ -86,7 +85,7 @@ def test_a_reader_joins_a_lost_consumer_and_reports_its_late_messages(receiver):
     lost.basic_consume(sender.queue, lambda *_: None)
     held, later = sender.send(*events(2))
     long_ago = DatabaseNow() - timedelta(hours=1)
-    WakeUpCount.objects.create(job=f"reader {sender.queue}", sent=1, sent_at=long_ago)
+    QueueLease.objects.create(queue=sender.queue, own_consumers=1, renewed_at=long_ago)
     worker = receiver.worker()
     wait_until(OutboxMessage.objects.exists, "it has taken over", every=0.3, patience=180)
     assert "out of order" not in worker.text
@@ -117,7 +116,7 @@ def interrupt_waiting(function):
 def test_a_reader_keeps_its_queue_and_its_lease_while_the_table_is_locked(receiver):
     worker = receiver.worker()
     worker.wait_for_line(READING)
-    lease = row_of("default", f"reader {receiver.sender.queue}").values_list("sent_at")
+    lease = QueueLease.objects.filter(queue=receiver.sender.queue).values_list("renewed_at")
     renewals = set()
 
     def has_renewed():

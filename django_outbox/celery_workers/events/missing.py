@@ -22,7 +22,7 @@ from django_outbox.deliveries.gaps import edit_series, note_count
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.counts import Count, Ranges, counts_in, without
-from django_outbox.models import CONSUMER_SILENCE, ConsumerProcess, ReceivedSeries, WakeUpCount
+from django_outbox.models import CONSUMER_SILENCE, ConsumerProcess, ReceivedSeries, UncountedQueue
 from django_outbox.observers import untraced
 from django_outbox.operations.missing_events import advice_for, summary_of
 
@@ -124,15 +124,15 @@ def _lacks(row: ReceivedSeries, numbers: Ranges) -> bool:
 def _last_uncounted(queue: str, alias: str) -> int:
     """Return until when a process that records no numbers has read the queue, in milliseconds, or else 0."""
     processes = ConsumerProcess.objects.using(alias).order_by("-seen_at")
-    rows = WakeUpCount.objects.using(alias)  # Its row outlasts the heartbeat.
-    name = fitted(f"uncounted {queue}", 255)
+    rows = UncountedQueue.objects.using(alias)  # Its row outlasts the heartbeat.
+    name = fitted(queue)
     for seen_at, stopped_at, reports in processes.values_list("seen_at", "stopped_at", "reports"):
         if any(each.get("queue") == queue and not each.get("has_series") for each in reports):
             # A killed process has run for a while after its last heartbeat, but not beside this reader.
             latest = as_utc(seen_at) + (_SKEW if stopped_at else CONSUMER_SILENCE)
             ended = as_parameter(min(latest, read_clock(alias)), connections[alias])
-            if not rows.filter(job=name, sent_at__gt=seen_at).exists():
-                rows.update_or_create(job=name, defaults={"sent_at": ended})
+            if not rows.filter(queue=name, read_until__gt=seen_at).exists():
+                rows.update_or_create(queue=name, defaults={"read_until": ended})
             break
-    last = rows.filter(job=name).values_list("sent_at", flat=True).first()
+    last = rows.filter(queue=name).values_list("read_until", flat=True).first()
     return as_microseconds(last) // 1000 if last else 0

@@ -1,9 +1,8 @@
-"""Decide through a row in the database when a reader may subscribe to its queue.
+"""Decide through a row of ``QueueLease`` when a reader may subscribe to its queue.
 
 The row keeps two readers from subscribing at the same moment. For a quorum queue, it also tells the consumers
 that readers have lost with a node from those of other programs, because RabbitMQ counts both. The reading
-worker then renews the row, in which ``sent`` is the number of the queue's consumers that belong to readers,
-and ``arrived`` the number of those that are lost and have no messages. See docs/decisions/durable-inbox.md.
+worker then renews the row with their numbers. See docs/decisions/durable-inbox.md.
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
+from django.db.models import QuerySet
+
 from django_outbox.brokers.rabbitmq.sole_subscription import QueueCount, SoleSubscription
-from django_outbox.celery_workers.turns import row_of
 from django_outbox.consumers.activity import ReaderState
 from django_outbox.context import fitted
 from django_outbox.databases import database_for, main_alias
@@ -29,7 +29,7 @@ from django_outbox.databases.connection_cache import (
 )
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.foundation.background.agenda import Track, agenda
-from django_outbox.models import ConsumerProcess, WakeUpCount
+from django_outbox.models import ConsumerProcess, QueueLease
 from django_outbox.observers import untraced
 from django_outbox.tenants import in_served_outbox
 
@@ -60,7 +60,6 @@ class ReaderLease:
         self.failure: tuple[float, Exception] | None = None
         """Since which monotonic time the renewals have failed, and the latest error."""
         self._queue = queue
-        self._name = f"reader {queue}"
         self._on_failure = on_failure
         self._track = Track("reader lease", self)
         self._renewed: SoleSubscription | None = None
@@ -95,7 +94,7 @@ class ReaderLease:
                     return
             self._create_row(alias)
             deadline = monotonic() + LEASE.total_seconds()
-            if self._row_older_than(alias, silence).update(sent_at=DatabaseNow()):
+            if self._row_older_than(alias, silence).update(renewed_at=DatabaseNow()):
                 subscription.begin(deadline, lost_consumers=count.consumers)
 
     def _silence_needed(
@@ -105,7 +104,7 @@ class ReaderLease:
         if not count.consumers:
             return LAPSE if self.may_be_quorum and not count.is_certain else LEASE
         lapsed = self._row_older_than(alias, LAPSE)
-        own, returned = lapsed.values_list("sent", "arrived").first() or (0, 0)
+        own, returned = lapsed.values_list("own_consumers", "lost_consumers").first() or (0, 0)
         if count.consumers > own or self._has_consuming_worker(alias):
             return None
         self.is_taking_over = True
@@ -114,12 +113,15 @@ class ReaderLease:
         return timedelta(seconds=subscription.seconds_until_return())
 
     def _create_row(self, alias: str) -> None:
-        if not row_of(alias, self._name).exists():
-            lapsed = WakeUpCount(job=fitted(self._name, 255), sent_at=DatabaseNow() - LAPSE)
+        if not self._row(alias).exists():
+            lapsed = QueueLease(queue=fitted(self._queue), renewed_at=DatabaseNow() - LAPSE)
             database_for(alias).insert_missing([lapsed])
 
-    def _row_older_than(self, alias: str, age: timedelta) -> Any:
-        return row_of(alias, self._name).filter(sent_at__lte=DatabaseNow() - age)
+    def _row(self, alias: str) -> QuerySet[QueueLease]:
+        return QueueLease.objects.using(alias).filter(queue=fitted(self._queue))
+
+    def _row_older_than(self, alias: str, age: timedelta) -> QuerySet[QueueLease]:
+        return self._row(alias).filter(renewed_at__lte=DatabaseNow() - age)
 
     def _has_consuming_worker(self, alias: str) -> bool:
         """Return whether a live worker reports that it has the queue. Only a reader renews the row."""
@@ -145,7 +147,7 @@ class ReaderLease:
         began = monotonic()
         lost = subscription.lost_consumers
         try:
-            self._write(sent=lost + 1, arrived=lost, sent_at=DatabaseNow())
+            self._write(own_consumers=lost + 1, lost_consumers=lost, renewed_at=DatabaseNow())
         except Exception as error:  # The reader decides what to do.
             self.failure = (self.failure[0] if self.failure else began, error)
             self._on_failure()
@@ -162,7 +164,9 @@ class ReaderLease:
 
         def write() -> None:
             with suppress(Exception):  # The next reader finds one consumer fewer than the row says.
-                self._write(sent=lost, arrived=lost, sent_at=DatabaseNow() - LAPSE)
+                self._write(
+                    own_consumers=lost, lost_consumers=lost, renewed_at=DatabaseNow() - LAPSE
+                )
 
         agenda.plan(write, track=self._track)
         agenda.finish(self._track, _LAST_WRITE)
@@ -171,7 +175,7 @@ class ReaderLease:
         if self.outbox is None:
             return
         with untraced(), in_background(), in_outbox(self.outbox) as alias:
-            row = row_of(alias, self._name)
+            row = self._row(alias)
             if not row.update(**values):  # It is missing after a restore.
                 self._create_row(alias)
                 row.update(**values)

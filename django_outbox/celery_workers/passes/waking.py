@@ -25,7 +25,7 @@ from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
-from django_outbox.models import DestinationKind, OutboxMessage
+from django_outbox.models import DestinationKind, OutboxMessage, SharedJob
 from django_outbox.models.paused import PauseWatch
 from django_outbox.tenants import in_served_outbox
 
@@ -200,7 +200,9 @@ class Waker:
         for name, is_due in needed_runners().items():
             job = self._relay.on_same_outbox(Work.RUNNER, name)
             with in_served_outbox():
-                has_turn = is_tick and take_turn(job.database, job.own_route, _RUNNER_INTERVAL)
+                has_turn = is_tick and take_turn(
+                    job.database, SharedJob.WAKE_RUNNER, _RUNNER_INTERVAL, runner=name
+                )
             if has_turn or is_due(job.database):
                 wake_in_background(job)
 

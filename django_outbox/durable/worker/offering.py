@@ -37,7 +37,7 @@ from django_outbox.durable.worker.readers import readers_of
 from django_outbox.durable.worker.taking import Taking, TiedCall, Ways, wake_for_lane
 from django_outbox.durable.worker.tickets import Ticket
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
-from django_outbox.models import Delivery, OutboxMessage, Quota
+from django_outbox.models import Delivery, OutboxMessage, Quota, SharedJob
 from django_outbox.models.paused import PauseWatch
 from django_outbox.tenants import in_served_outbox
 
@@ -141,7 +141,13 @@ class Offering:
             return _Allowance(max(calls, 0), recount)
         # They arrive unevenly, and one that is too early is refused. So they leave at up to twice the rate.
         pause = max(timedelta(seconds=limits.interval / 2), EARLY)
-        has_turn = take_turn(self._outbox.database, f"rate {lane.niceness} {lane.queue}", pause)
+        has_turn = take_turn(
+            self._outbox.database,
+            SharedJob.OFFER_AT_RATE,
+            pause,
+            queue=lane.queue,
+            niceness=lane.niceness,
+        )
         together = 1 + int(EARLY.total_seconds() / limits.interval)
         calls = min(calls, together) if has_turn or not offers else 0
         return _Allowance(calls, pause.total_seconds())

@@ -32,7 +32,7 @@ from django_outbox.durable.worker.lengths import is_drained, length_of
 from django_outbox.durable.worker.offering import MAY_START, Offering
 from django_outbox.durable.worker.taking import Taker, Taking
 from django_outbox.messages.routing import DURABLE_CONSUMER
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, SharedJob
 from django_outbox.models.paused import PauseWatch
 from django_outbox.tenants import in_served_outbox
 
@@ -137,7 +137,8 @@ class Recovery:
     def _mark(self, lane: Lane, before: datetime, pause: timedelta) -> None:
         """Send a marker, unless any keeper has just sent one. The pause grows with the backlog's age."""
         pause = max(pause, outbox_settings().celery.tick)
-        if take_turn(self._outbox.database, f"marker {lane.niceness} {lane.queue}", pause):
+        job = SharedJob.FIND_LOST_CALLS
+        if take_turn(self._outbox.database, job, pause, queue=lane.queue, niceness=lane.niceness):
             self._send_marker(lane, before, is_second=False)
 
     def _send_marker(self, lane: Lane, before: datetime, *, is_second: bool) -> None:

@@ -36,7 +36,7 @@ from django_outbox.durable.worker.readers import readers_of
 from django_outbox.durable.worker.recovery import Recovery
 from django_outbox.foundation.background.agenda import AgendaJob
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, SharedJob
 
 #: For how long a hold lasts unless it is renewed.
 _HOLD: Final = timedelta(minutes=2)
@@ -156,15 +156,15 @@ class UnknownTasks:
 
     def _review(self, task: _QueuedTask) -> float | None:
         """End or renew the hold. Return the seconds until the next review, if one is needed."""
-        name = f"{task.topic} {task.queue}"
+        has_turn = partial(take_turn, self._alias, queue=task.queue, topic=task.topic)
         again = _LOOK_EVERY.total_seconds()
-        if not take_turn(self._alias, f"review hold {name}", _LOOK_EVERY * 0.9):
+        if not has_turn(SharedJob.CHECK_UNKNOWN_TASK, _LOOK_EVERY * 0.9):
             return again
         waiting = self._rows.filter(WAITS_FOR_CODE, queue=task.queue, topic=task.topic)
         if self._may_be_known(task):
             self._held.discard(task)
             self._release(waiting)
-        elif take_turn(self._alias, f"renew hold {name}", _HOLD / 2):
+        elif has_turn(SharedJob.POSTPONE_UNKNOWN_TASK, _HOLD / 2):
             self._store.extend_wait_for_code(waiting, _HOLD)
         else:
             return again

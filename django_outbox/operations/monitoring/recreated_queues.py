@@ -1,7 +1,7 @@
 """Remember which RabbitMQ queues have existed, so that creating one again is reported as a loss.
 
 A new broker looks like a first deployment, and a process forgets what it has seen when it ends. Only the
-database can tell the difference. The times are rows of ``WakeUpCount``.
+database can tell the difference. It has the times in ``KnownQueue`` and ``RecreatedQueue``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from django_outbox.databases.outboxes import all_outboxes
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tables import has_table
-from django_outbox.models import WakeUpCount
+from django_outbox.models import KnownQueue, RecreatedQueue
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.broker import Finding, State
@@ -62,17 +62,20 @@ def sightings_of(
 def note_sighting(sighting: Sighting, alias: str) -> bool:
     """Store that the queue exists. Return whether it was created although it had existed before."""
     connection = connections[alias]
-    rows = WakeUpCount.objects.using(alias)
     # The clock is read first, so that a slow answer cannot make ``began`` too late.
     now = read_clock(alias)
     began = now - timedelta(seconds=monotonic() - sighting.began_at)
-    values = {"sent_at": as_parameter(now, connection)}
-    seen, _ = rows.get_or_create(job=_row_name("seen", sighting.name), defaults=values)
+    stored_now = as_parameter(now, connection)
+    known, _ = KnownQueue.objects.using(alias).get_or_create(
+        queue=fitted(sighting.name), defaults={"first_seen_at": stored_now}
+    )
     # Two processes that start together may both create a new queue.
-    had_existed = as_moment(seen.sent_at, connection) < began
+    had_existed = as_moment(known.first_seen_at, connection) < began
     if not (sighting.was_created and had_existed):
         return False
-    rows.update_or_create(job=_row_name("recreated", sighting.work_queue), defaults=values)
+    RecreatedQueue.objects.using(alias).update_or_create(
+        queue=fitted(sighting.work_queue), defaults={"recreated_at": stored_now}
+    )
     return True
 
 
@@ -93,7 +96,7 @@ def note_declared(findings: Sequence[Finding[Any]], began_at: float) -> list[str
     try:
         for outbox in all_outboxes():
             with outbox.served():
-                if not has_table(WakeUpCount, outbox.database):
+                if not has_table(KnownQueue, outbox.database):
                     _log_unmigrated(outbox.database)
                     continue
                 for each in sightings:
@@ -128,15 +131,11 @@ def _log_unmigrated(alias: str) -> None:
 
 def recreated_queues(stats: Stats, alias: str) -> dict[str, timedelta]:
     """Return how long ago each of the queues was created again, if that was recently."""
-    names = {_row_name("recreated", it.name): it.name for it in stats.flow if it.kind == QUEUE}
-    rows = WakeUpCount.objects.using(alias).filter(
-        job__in=names, sent_at__gt=DatabaseNow() - SHOWN_FOR
+    names = {fitted(it.name): it.name for it in stats.flow if it.kind == QUEUE}
+    rows = RecreatedQueue.objects.using(alias).filter(
+        queue__in=names, recreated_at__gt=DatabaseNow() - SHOWN_FOR
     )
     return {
-        names[job]: max(stats.taken_at - as_moment(at, connections[alias]), timedelta(0))
-        for job, at in rows.values_list("job", "sent_at")
+        names[queue]: max(stats.taken_at - as_moment(at, connections[alias]), timedelta(0))
+        for queue, at in rows.values_list("queue", "recreated_at")
     }
-
-
-def _row_name(what: str, queue: str) -> str:
-    return fitted(f"{what} {queue}", 255)

@@ -23,10 +23,9 @@ from django_outbox.brokers.rabbitmq.sole_subscription import (
 )
 from django_outbox.celery_workers.events import reader_lease
 from django_outbox.celery_workers.events.reader_lease import ReaderLease
-from django_outbox.celery_workers.turns import row_of
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connection_cache import close_kept_connections
-from django_outbox.models import ConsumerProcess, WakeUpCount
+from django_outbox.models import ConsumerProcess, QueueLease
 from tests.support.databases import on_postgresql
 from tests.support.threads import wait_until
 
@@ -68,12 +67,14 @@ def lease(database, queue, monkeypatch):
 
 
 def leave_row(queue, age, own=0, returned=0):
-    sent_at = DatabaseNow() - timedelta(seconds=age)
-    WakeUpCount.objects.create(job=f"reader {queue}", sent=own, arrived=returned, sent_at=sent_at)
+    renewed_at = DatabaseNow() - timedelta(seconds=age)
+    QueueLease.objects.create(
+        queue=queue, own_consumers=own, lost_consumers=returned, renewed_at=renewed_at
+    )
 
 
 def is_granted(lease, subscription, queue, count, looks=3):
-    row = row_of("default", f"reader {queue}").values_list("sent_at")
+    row = QueueLease.objects.filter(queue=queue).values_list("renewed_at")
     before = row.all().first()
     for _ in range(looks):
         lease.ask(subscription, count)
@@ -166,7 +167,7 @@ def test_the_row_follows_a_reader_beside_a_lost_one(lease, subscription, queue, 
         rabbitmq.channel.basic_publish("", queue, str(number))
     assert [each.body for each in subscription.chunk(3, 30)] == [b"0", b"1", b"2"]
 
-    numbers = row_of("default", f"reader {queue}").values_list("sent", "arrived")
+    numbers = QueueLease.objects.filter(queue=queue).values_list("own_consumers", "lost_consumers")
     lease.keep(subscription)
     wait_until(lambda: numbers.all().get() == (2, 1), "the row has both")
     rabbitmq.channel.basic_cancel(lost)

@@ -10,7 +10,7 @@ from django.db import OperationalError
 from django.db.models import F
 
 from django_outbox.celery_workers.events import recreation
-from django_outbox.models import WakeUpCount
+from django_outbox.models import KnownQueue, RecreatedQueue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.recreated_queues import Sighting, note_sighting
@@ -39,7 +39,8 @@ def missing():
 
 
 def age(**duration):
-    WakeUpCount.objects.update(sent_at=F("sent_at") - timedelta(**duration))
+    KnownQueue.objects.update(first_seen_at=F("first_seen_at") - timedelta(**duration))
+    RecreatedQueue.objects.update(recreated_at=F("recreated_at") - timedelta(**duration))
 
 
 @on_every_database_and_mongodb
@@ -70,7 +71,7 @@ def test_a_deleted_retry_queue_is_not_reported_as_the_work_queue(rabbitmq, ask_f
 
 def test_the_command_asks_to_be_run_again_after_migrate(rabbitmq, ask_for, monkeypatch, caplog):
     ask_for(rabbitmq)
-    monkeypatch.setattr(WakeUpCount._meta, "db_table", "not_migrated_yet")
+    monkeypatch.setattr(KnownQueue._meta, "db_table", "not_migrated_yet")
     declare()
     monkeypatch.undo()
     assert "Run this command again after migrate" in caplog.text

@@ -69,15 +69,18 @@ def test_the_rollback_guard_understands_every_operation():
         *(migrations.AddIndex, migrations.AddConstraint, migrations.AlterModelOptions),
         migration_operations.OnPostgreSQL,
     )
-    assert [
+    assert sorted(
         f"{migration}: {operation.describe()}"
         for migration in our_migrations()
         for operation in migration.operations
         if not isinstance(operation, understood)
         and getattr(operation, "reverse_code", None) is not migrations.RunPython.noop
-    ] == [
-        "django_outbox.0031_recovery: Alter field status on storeddeadletter"
-    ]  # It adds a choice.
+    ) == [
+        # It adds a choice.
+        "django_outbox.0031_recovery: Alter field status on storeddeadletter",
+        # It changes no table.
+        "django_outbox.0049_worker_state: Custom state/database change combination",
+    ]
 
 
 def test_the_listed_tables_and_columns_exist():

@@ -23,9 +23,9 @@ from django_outbox.models import (
     Delivery,
     Destination,
     DestinationKind,
+    JobTurn,
     OutboxMessage,
     RelayProcess,
-    WakeUpCount,
 )
 from django_outbox.signals import message_published
 from tests.support.celery_shop import PATH
@@ -58,7 +58,7 @@ def tick(durable):
     Delivery.objects.update(
         offered_at=F("offered_at") - earlier, available_at=F("available_at") - earlier
     )
-    WakeUpCount.objects.update(sent_at=F("sent_at") - earlier)
+    JobTurn.objects.update(taken_at=F("taken_at") - earlier)
     durable.worker.search()
     durable.worker.run_jobs(within=TICK)
 
@@ -201,7 +201,7 @@ def test_envelopes_keep_leaving_at_their_rate_while_earlier_ones_wait_in_the_que
     for amount in range(6):
         task.delay(amount)
     for _ in range(3):
-        WakeUpCount.objects.update(sent_at=DatabaseNow() - timedelta(minutes=40))
+        JobTurn.objects.update(taken_at=DatabaseNow() - timedelta(minutes=40))
         durable.worker.search(), durable.worker.search()
     assert kinds(durable.shop.take()).count(ENVELOPE) == 3
 
@@ -305,7 +305,7 @@ def test_workers_prune_only_if_beat_has_not(durable, monkeypatch):
     durable.worker.main.note_pruning(), durable.worker.run_jobs()
     durable.worker.main._prune()
     assert durable.shop.take() == []
-    WakeUpCount.objects.update(sent_at=F("sent_at") - timedelta(hours=1))
+    JobTurn.objects.update(taken_at=F("taken_at") - timedelta(hours=1))
     durable.worker.main._prune(), durable.worker.main._prune()
     assert [each.headers["task"] for each in durable.shop.take()] == ["django_outbox.tasks.prune"]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from django_outbox.celery_workers.heartbeats.job_reports import task_checksums
-from django_outbox.models import ConsumerProcess, Delivery, WakeUpCount
+from django_outbox.models import ConsumerProcess, Delivery, JobTurn
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import booked
 from tests.support.durable_steps import ORDERED, in_seconds, paying, sent
@@ -28,7 +28,7 @@ def work_without(durable, task):
 
 
 def review(durable):
-    WakeUpCount.objects.update(sent_at=in_seconds(-600))
+    JobTurn.objects.update(taken_at=in_seconds(-600))
     durable.worker.run_jobs(within=2)
 
 

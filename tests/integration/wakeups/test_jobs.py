@@ -2,25 +2,22 @@
 
 import subprocess
 import sys
-from datetime import timedelta
 from io import StringIO
 
 import pytest
 from django.core import mail
 from django.core.management import call_command
 from django.db import transaction
-from django.db.models import F
 
 from django_outbox import Event
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
-from django_outbox.celery_workers import turns
 from django_outbox.celery_workers.passes.running import SLICE, slice_for
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
 from django_outbox.django_tasks.running import register_consumer
-from django_outbox.models import Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.models import Destination, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
@@ -279,16 +276,6 @@ all_consumers()
         [sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True
     )
     assert (ran.stdout.split(), ran.stderr) == (["enqueued", "imported"], "")
-
-
-def test_only_one_process_gets_each_turn_for_housekeeping(database):
-    job, interval = Job(Work.RUNNER, "default", name="webhooks"), timedelta(hours=1)
-    for _ in range(2):
-        assert [turns.take_turn(job.database, job.own_route, interval) for _ in range(2)] == [
-            True,
-            False,
-        ]
-        WakeUpCount.objects.update(sent_at=F("sent_at") - 2 * interval)
 
 
 @pytest.mark.parametrize(

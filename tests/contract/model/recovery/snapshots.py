@@ -10,7 +10,9 @@ from django.db import connection, transaction
 from tests.testapp.models import LedgerEntry
 
 #: Tables that only record what has happened. They are put back, but do not distinguish two states.
-_RECORDS = re.compile("audit|storedfailure|history|process$|wakeupcount|ledgerentry")
+_RECORDS = re.compile(
+    "audit|storedfailure|history|process$|jobturn|announcedlane|queueprogress|ledgerentry"
+)
 #: Columns that differ between two runs of the same sequence.
 _BY_CHANCE = {"id", "destination_id", "size", "digest", "fingerprint", "content"}
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+(?:\+00:00|Z)")
