@@ -59,9 +59,18 @@ from django_outbox.models.processes import (
     HistoryInterval,
     RelayProcess,
     RelayProcessQuerySet,
-    WakeUpCount,
 )
 from django_outbox.models.schedules import Schedule, ScheduleTiming
+from django_outbox.models.workers import (
+    AnnouncedLane,
+    JobTurn,
+    KnownQueue,
+    QueueLease,
+    QueueProgress,
+    RecreatedQueue,
+    SharedJob,
+    UncountedQueue,
+)
 
 __all__ = [
     "BEAT_RELAY",
@@ -70,6 +79,7 @@ __all__ = [
     "REMEMBERED",
     "SILENCE",
     "AggregateCursor",
+    "AnnouncedLane",
     "AuditEntry",
     "AuditOrigin",
     "AuditOutcome",
@@ -88,6 +98,8 @@ __all__ = [
     "FailureOutcome",
     "HistoryInterval",
     "IsBlocked",
+    "JobTurn",
+    "KnownQueue",
     "MessageKey",
     "MessageKeyQuerySet",
     "Outage",
@@ -99,8 +111,11 @@ __all__ = [
     "PauseQuerySet",
     "ProcessedMessage",
     "ProcessedMessageQuerySet",
+    "QueueLease",
+    "QueueProgress",
     "Quota",
     "ReceivedSeries",
+    "RecreatedQueue",
     "RelayProcess",
     "RelayProcessQuerySet",
     "RetiredTenant",
@@ -108,6 +123,7 @@ __all__ = [
     "ScheduleTiming",
     "SentNumber",
     "SentSeries",
+    "SharedJob",
     "Status",
     "StoredDeadLetter",
     "StoredFailure",
@@ -115,6 +131,6 @@ __all__ = [
     "StoredResponseQuerySet",
     "TaskRun",
     "TaskRunQuerySet",
+    "UncountedQueue",
     "UnsentEvent",
-    "WakeUpCount",
 ]
