@@ -19,7 +19,7 @@ def take_turn(
     runner: str = "",
     queue: str = "",
     niceness: int = 0,
-    topic: str = "",
+    task: str = "",
 ) -> bool:
     """Return True to only one of the processes that ask about this job during each ``interval``.
 
@@ -31,7 +31,7 @@ def take_turn(
         "runner": fitted(runner, 100),
         "queue": fitted(queue),
         "niceness": niceness,
-        "topic": fitted(topic),
+        "task": fitted(task),
     }
     row = JobTurn.objects.using(alias).filter(**key)
     if row.filter(taken_at__lte=DatabaseNow() - interval).update(taken_at=DatabaseNow()):

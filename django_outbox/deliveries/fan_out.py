@@ -9,8 +9,8 @@ import json
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from hashlib import blake2b
 from functools import cache, partial
+from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from django_outbox.conf import outbox_settings
@@ -76,7 +76,9 @@ def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
         return
     keys = {(row.destination_id, row.queue, row.niceness, row.limited_task) for row in rows}
     for destination_id, queue, niceness, task in keys:
-        relayed.lanes.add(Lane(destination_id, names[destination_id], queue, niceness, 0.0, 0, task))
+        relayed.lanes.add(
+            Lane(destination_id, names[destination_id], queue, niceness, 0.0, 0, task)
+        )
 
 
 def fan_out(

@@ -22,7 +22,7 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 
 from django_outbox.consumers.limits import NO_LIMITS, SharedLimits
 from django_outbox.consumers.registry import Consumer
@@ -167,7 +167,9 @@ class Limiter:
         except DatabaseError as error:
             if not is_void_plan(error):
                 raise
-            claimed = self._change(self._lane.limited_task, take)  # The store no longer prepares it.
+            claimed = self._change(
+                self._lane.limited_task, take
+            )  # The store no longer prepares it.
         if recheck:
             recheck()
         return claimed

@@ -83,7 +83,12 @@ class Lane(NamedTuple):
     @property
     def condition(self) -> Q:
         """A filter for the deliveries of this lane, whatever their state is."""
-        return Q(destination_id=self.destination_id, queue=self.queue, niceness=self.niceness, limited_task=self.limited_task)
+        return Q(
+            destination_id=self.destination_id,
+            queue=self.queue,
+            niceness=self.niceness,
+            limited_task=self.limited_task,
+        )
 
 
 class Survey(NamedTuple):
@@ -120,7 +125,9 @@ anchor.requeues, coalesce(anchor.requeued_at < message.revoked_at, message.revok
 anchor.queue, anchor.niceness, anchor.limited_task
 """
 #: The parameters are those of ``Lane.key``.
-_OF_LANE: Final = f"{UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND limited_task = %s"
+_OF_LANE: Final = (
+    f"{UNPAUSED} AND destination_id = %s AND queue = %s AND niceness = %s AND limited_task = %s"
+)
 _PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
 SELECT id, name, {until_not_before}, (
@@ -201,9 +208,7 @@ _PUBLISH_CALL: Final = f"UPDATE {{outbox}} SET {PUBLISHED_WITHOUT_RELAY} WHERE i
 NOTHING_PAUSED: Final = f"""NOT EXISTS (
     SELECT 1 FROM {{pauses}} WHERE (topics <> '' OR {RUNS_CALLS}) AND (ends_at IS NULL OR ends_at > {{now}})
 )"""
-IS_NEW_CALL: Final = (
-    "started_at IS NULL AND stop_requested_at IS NULL AND limited_task = ''"
-)
+IS_NEW_CALL: Final = "started_at IS NULL AND stop_requested_at IS NULL AND limited_task = ''"
 #: A call that is marked as running is never free, because only a keeper decides that its worker has died.
 OFFERED_CALL: Final = f"""
 SELECT id, {IS_NEW_CALL} AND {NOTHING_PAUSED} AS may_start,
@@ -291,7 +296,9 @@ class DeliveryStore(Lifecycle):
         # If one condition covered both the next priority and the next queue, the databases
         # would read all deliveries of a group to find its end.
         next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
-        next_task = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness = %s AND limited_task > %s")
+        next_task = self._sql(
+            _FIRST_OF_LANE, after="queue = %s AND niceness = %s AND limited_task > %s"
+        )
         next_queue = self._sql(_FIRST_OF_LANE, after="queue > %s")
         lanes: list[Lane] = []
         seen_queues: set[tuple[int, str]] = set()

@@ -230,7 +230,9 @@ def _first_of_lane(after: str) -> str:
 ) AS first"""
 
 
-_NEXT_LANE: Final = _first_of_lane("(queue, niceness, limited_task) > (previous.queue, previous.niceness, previous.limited_task)")
+_NEXT_LANE: Final = _first_of_lane(
+    "(queue, niceness, limited_task) > (previous.queue, previous.niceness, previous.limited_task)"
+)
 _SURVEY: Final = f"""
 WITH RECURSIVE destination AS MATERIALIZED (
     SELECT id, name, not_before FROM {{destinations}}
@@ -548,7 +550,9 @@ class PostgreSQLStore(DeliveryStore):
             if queue is None:
                 survey.to_unblock.append(destination_id)
             else:
-                survey.lanes.append(Lane(destination_id, name, queue, niceness, due_in, due_since, task))
+                survey.lanes.append(
+                    Lane(destination_id, name, queue, niceness, due_in, due_since, task)
+                )
         return survey
 
     def survey_from(

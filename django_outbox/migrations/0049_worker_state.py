@@ -39,7 +39,7 @@ class CreateModelIfMissing(migrations.CreateModel):
 
 
 def move_rows(apps: Any, schema_editor: Any) -> None:
-    """Copy what is known about the queues, and then empty the old table. This can be repeated."""
+    """Copy what is known about the queues, and empty the old table, which stays on MongoDB. This can be repeated."""
     connection = schema_editor.connection
     if "django_outbox_wakeupcount" not in connection.introspection.table_names():
         return
@@ -67,6 +67,7 @@ class Migration(migrations.Migration):
                 ("destination_id", models.BigIntegerField()),
                 ("queue", ExactCharField(blank=True, max_length=255)),
                 ("niceness", models.IntegerField()),
+                ("limited_task", ExactCharField(blank=True, max_length=255)),
                 ("announced_at", models.DateTimeField(db_default=DatabaseNow())),
             ],
             options={
@@ -74,7 +75,7 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
                 "constraints": [
                     models.UniqueConstraint(
-                        fields=("destination_id", "queue", "niceness"),
+                        fields=("destination_id", "queue", "niceness", "limited_task"),
                         name="django_outbox_announced_lane",
                     )
                 ],
@@ -103,7 +104,7 @@ class Migration(migrations.Migration):
                 ("runner", ExactCharField(blank=True, max_length=100)),
                 ("queue", ExactCharField(blank=True, max_length=255)),
                 ("niceness", models.IntegerField(default=0)),
-                ("topic", ExactCharField(blank=True, max_length=255)),
+                ("task", ExactCharField(blank=True, max_length=255)),
                 ("taken_at", models.DateTimeField(db_default=DatabaseNow())),
             ],
             options={
@@ -111,7 +112,7 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
                 "constraints": [
                     models.UniqueConstraint(
-                        fields=("job", "code_checksum", "runner", "queue", "niceness", "topic"),
+                        fields=("job", "code_checksum", "runner", "queue", "niceness", "task"),
                         name="django_outbox_job_turn",
                     )
                 ],
@@ -185,9 +186,5 @@ class Migration(migrations.Migration):
         migrations.RunPython(
             move_rows, migrations.RunPython.noop, hints={"model_name": "wakeupcount"}, elidable=True
         ),
-        # The empty table stays, because the health view, the metrics and the admin of 0.10.0 read it
-        # until the web processes are replaced. A later release can drop it.
-        migrations.SeparateDatabaseAndState(
-            state_operations=[migrations.DeleteModel(name="WakeUpCount")]
-        ),
+        migrations.DeleteModel(name="WakeUpCount"),
     ]

@@ -10,7 +10,7 @@ from django_outbox.databases.migration_operations import AddMissingField
 
 class Migration(migrations.Migration):
     dependencies = [
-        ("django_outbox", "0048_series"),
+        ("django_outbox", "0049_worker_state"),
     ]
 
     operations = [

@@ -10,7 +10,13 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        AddMissingField(model_name="delivery", name="limited_task", field=ExactCharField(blank=True, db_default="", max_length=255, verbose_name="limited task")),
+        AddMissingField(
+            model_name="delivery",
+            name="limited_task",
+            field=ExactCharField(
+                blank=True, db_default="", max_length=255, verbose_name="limited task"
+            ),
+        ),
         AddMissingField(
             model_name="delivery",
             name="is_paused",

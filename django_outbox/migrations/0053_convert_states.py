@@ -57,7 +57,9 @@ def convert(apps: Any, schema_editor: Any) -> None:
     is_overdue = Q(status__in=("pending", "blocked"), last_error__startswith=OVERDUE)
     name_errors(deliveries, is_overdue, of_delivery)
     name_revokes(messages, deliveries)
-    name_limits(deliveries, apps.get_model("django_outbox", "Quota").objects.using(connection.alias))
+    name_limits(
+        deliveries, apps.get_model("django_outbox", "Quota").objects.using(connection.alias)
+    )
 
 
 def batches(rows: Any, *columns: str) -> Iterator[list[Any]]:

@@ -18,11 +18,11 @@ class SharedJob(models.TextChoices):
     PRUNE = "prune"
     #: Wake the ``runner``, even if it has no due work.
     WAKE_RUNNER = "wake_runner"
-    #: Offer the next calls of a task with a rate limit, which have this ``queue`` and ``niceness``.
+    #: Offer the next calls of a task with a rate limit, which have this ``queue``, ``niceness`` and ``task``.
     OFFER_AT_RATE = "offer_at_rate"
-    #: Send a marker that finds the lost calls of this ``queue`` and ``niceness``.
+    #: Send a marker that finds the lost calls of this ``queue``, ``niceness`` and limited ``task``.
     FIND_LOST_CALLS = "find_lost_calls"
-    #: Check whether a worker of the ``queue`` now has the unknown task with this ``topic``.
+    #: Check whether a worker of the ``queue`` now has the unknown ``task``.
     CHECK_UNKNOWN_TASK = "check_unknown_task"
     #: Let the calls of that task wait longer.
     POSTPONE_UNKNOWN_TASK = "postpone_unknown_task"
@@ -41,7 +41,7 @@ class JobTurn(models.Model):
     runner = ExactCharField(max_length=100, blank=True)
     queue = ExactCharField(max_length=255, blank=True)
     niceness = models.IntegerField(default=0)
-    topic = ExactCharField(max_length=255, blank=True)
+    task = ExactCharField(max_length=255, blank=True)
     taken_at = models.DateTimeField(db_default=DatabaseNow())
 
     class Meta:
@@ -50,7 +50,7 @@ class JobTurn(models.Model):
         constraints = [
             models.UniqueConstraint(
                 name="django_outbox_job_turn",
-                fields=["job", "code_checksum", "runner", "queue", "niceness", "topic"],
+                fields=["job", "code_checksum", "runner", "queue", "niceness", "task"],
             )
         ]
 
@@ -66,6 +66,7 @@ class AnnouncedLane(models.Model):
     destination_id = models.BigIntegerField()
     queue = ExactCharField(max_length=255, blank=True)
     niceness = models.IntegerField()
+    limited_task = ExactCharField(max_length=255, blank=True)
     announced_at = models.DateTimeField(db_default=DatabaseNow())
 
     class Meta:
@@ -73,7 +74,8 @@ class AnnouncedLane(models.Model):
         default_permissions = ()
         constraints = [
             models.UniqueConstraint(
-                name="django_outbox_announced_lane", fields=["destination_id", "queue", "niceness"]
+                name="django_outbox_announced_lane",
+                fields=["destination_id", "queue", "niceness", "limited_task"],
             )
         ]
 

@@ -13,7 +13,7 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries.limits import offset_for
+from django_outbox.deliveries.limits import create_quota
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.idempotency.calls import insert_if_missing
@@ -114,11 +114,11 @@ def test_a_message_whose_row_id_is_taken_is_no_duplicate(database):
 
 
 @on_postgresql
-def test_a_limited_task_does_not_use_up_lanes_while_a_sequence_is_behind(database):
-    offset_for(store_for(), 1, "first")
+def test_a_quota_is_not_taken_for_another_while_a_sequence_is_behind(database):
+    create_quota(store_for(), 1, "first")
     rewind(Quota)
     with pytest.raises(IntegrityError):
-        offset_for(store_for(), 1, "second")
+        create_quota(store_for(), 1, "second")
 
 
 @on_postgresql

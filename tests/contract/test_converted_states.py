@@ -121,3 +121,25 @@ def test_a_revoke_still_counts_until_a_requeue(database, counter, requeue, stage
     assert call.payload == {"task": "pay"}
     assert stage_of(Work(call, Delivery.objects.get())) is stage
     assert OutboxMessage.objects.get(revoked_at=None).payload == event.payload
+
+
+@on_every_database
+def test_a_limit_leaves_the_niceness(database):
+    class Quotas:
+        """The table of quotas no longer has the column ``lane_offset``."""
+
+        def filter(self, destination_id, lane_offset):
+            quota = SimpleNamespace(task="shop.mail") if lane_offset == 402 else None
+            return SimpleNamespace(first=lambda: quota)
+
+    for niceness in (100, 101, 302, 502, -100):
+        delivery(niceness=niceness)
+    migration.name_limits(Delivery.objects.all(), Quotas())
+    rows = Delivery.objects.order_by("id").values_list("niceness", "limited_task")
+    assert list(rows) == [
+        (100, ""),
+        (-100, ""),
+        (-100, "shop.mail"),
+        (100, "shop.mail"),
+        (-100, ""),
+    ]

@@ -34,8 +34,8 @@ def test_each_job_and_subject_has_its_own_turns():
         {"queue": "mail"},
         {"queue": "Mail"},
         {"queue": "mail", "niceness": -3},
-        {"queue": "q" * 300, "topic": "t" * 300},
-        {"queue": "q" * 300, "topic": "t" * 301},
+        {"queue": "q" * 300, "task": "t" * 300},
+        {"queue": "q" * 300, "task": "t" * 301},
     ]
     for is_first in (True, False):
         for job in (SharedJob.SEARCH, SharedJob.POSTPONE_UNKNOWN_TASK):

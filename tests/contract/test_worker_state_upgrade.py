@@ -40,9 +40,13 @@ def move_rows():
 
 @pytest.fixture
 def old_rows(database):
-    rows = state_before().apps.get_model("django_outbox", "WakeUpCount").objects
-    yield rows
-    rows.all().delete()  # Django does not flush a table without a model.
+    model = state_before().apps.get_model("django_outbox", "WakeUpCount")
+    with connection.schema_editor() as editor:
+        editor.create_model(model)
+    yield model.objects
+    if model._meta.db_table in connection.introspection.table_names():
+        with connection.schema_editor() as editor:
+            editor.delete_model(model)
 
 
 @on_every_database_and_mongodb

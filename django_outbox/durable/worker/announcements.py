@@ -16,6 +16,8 @@ from django_outbox.databases.clock import DatabaseNow, as_aware, as_moment, as_p
 from django_outbox.deliveries.store import LaneKey
 from django_outbox.models import AnnouncedLane, QueueProgress
 
+_LANE_KEY = ("destination_id", "queue", "niceness", "limited_task")
+
 
 def store_progress(alias: str, queue: str, priority: int, sent_at: float) -> None:
     """Tell the other workers that a message which was sent at this Unix time has passed through the queue."""
@@ -35,8 +37,7 @@ def read_progress(alias: str, queue: str, priority: int) -> float:
 
 def announce_lane(alias: str, lane: LaneKey) -> None:
     """Tell the other workers that the lane has limited or ordered calls which may start."""
-    destination_id, queue, niceness = lane
-    key = {"destination_id": destination_id, "queue": queue, "niceness": niceness}
+    key = dict(zip(_LANE_KEY, lane, strict=True))
     if not AnnouncedLane.objects.using(alias).filter(**key).update(announced_at=DatabaseNow()):
         database_for(alias).insert_missing([AnnouncedLane(**key)])
 
@@ -44,4 +45,4 @@ def announce_lane(alias: str, lane: LaneKey) -> None:
 def announced_lanes(alias: str, within: timedelta) -> list[LaneKey]:
     """Return the lanes that ``announce_lane()`` has recently been given."""
     recent = AnnouncedLane.objects.using(alias).filter(announced_at__gte=DatabaseNow() - within)
-    return list(recent.values_list("destination_id", "queue", "niceness"))
+    return list(recent.values_list(*_LANE_KEY))

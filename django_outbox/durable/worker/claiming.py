@@ -194,7 +194,15 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
 
 
 def _lane_of(delivery: ClaimedDelivery) -> Lane:
-    return Lane(delivery.destination_id, DURABLE_CONSUMER, delivery.queue, delivery.niceness, 0.0, 0, delivery.limited_task)
+    return Lane(
+        delivery.destination_id,
+        DURABLE_CONSUMER,
+        delivery.queue,
+        delivery.niceness,
+        0.0,
+        0,
+        delivery.limited_task,
+    )
 
 
 def _is_missing(offer: Offer) -> bool:

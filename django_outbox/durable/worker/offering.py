@@ -27,7 +27,7 @@ from django_outbox.databases.clock import (
 )
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries import conditions
-from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of, taken_places
+from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, taken_places
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.broker_options import groups_of
@@ -85,7 +85,7 @@ class Offering:
             return None
         if is_behind():
             return lane._replace(due_in=_SOON)
-        if offset_of(lane):  # Earlier calls may still be waiting for the limit.
+        if lane.limited_task:  # Earlier calls may still be waiting for the limit.
             lane = lane._replace(due_since=0)
         now = read_clock(self._outbox.database)
         found = self._store.unoffered_calls(lane, now + tick * 1.5, _BATCH)
@@ -96,7 +96,7 @@ class Offering:
         due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
         allowed = _BATCH
         wait = 0.0
-        if due and offset_of(lane):
+        if due and lane.limited_task:
             allowed, wait = self._allowance(lane, now)
         sent, left = self._hand_out(lane, due[:allowed])
         if left and not sent:
@@ -120,7 +120,7 @@ class Offering:
         quotas = Quota.objects.using(self._outbox.database).filter(
             destination_id=lane.destination_id
         )
-        quota = quotas.filter(lane_offset=offset_of(lane)).first()
+        quota = quotas.filter(task=lane.limited_task).first()
         recount = RECOUNT.total_seconds()
         if quota is None:
             return _Allowance(1, recount)
@@ -147,6 +147,7 @@ class Offering:
             pause,
             queue=lane.queue,
             niceness=lane.niceness,
+            task=lane.limited_task,
         )
         together = 1 + int(EARLY.total_seconds() / limits.interval)
         calls = min(calls, together) if has_turn or not offers else 0
@@ -176,7 +177,7 @@ class Offering:
     def _tied_calls(self, lane: Lane, ids: Sequence[int]) -> list[TiedCall]:
         """Return the limited and ordered ones among these deliveries, in the same order."""
         rows = self._rows.filter(id__in=ids)
-        if not offset_of(lane):
+        if not lane.limited_task:
             rows = rows.exclude(ordering_key=None)
         made = self._messages.filter(message_id=OuterRef("message_id")).values("created_at")
         calls = {}
@@ -224,13 +225,12 @@ class Offering:
             for each in small.values_list("message_id", "payload", "headers", "size")
         }
         groups = groups_of(self._outbox.database, set(keys) - copies.keys())
-        niceness = lane.niceness - offset_of(lane)
         for key, topic, attempts, requeues, ordering_key, pk in calls:
             payload, headers, size = copies.get(key, (None, {}, 0))
             task_id, made_at = origins.get(key, ("", 0.0))
-            is_tied = ordering_key is not None or offset_of(lane)
+            is_tied = ordering_key is not None or lane.limited_task
             envelope = Envelope(
-                key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
+                key.hex, topic, lane.queue, lane.niceness, payload, headers, attempts, requeues or 0
             )
             envelope = envelope._replace(task_id=task_id, made_at=made_at if is_tied else 0.0)
             yield pk, envelope, size, groups.get(key, "")

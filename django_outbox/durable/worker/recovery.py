@@ -23,7 +23,7 @@ from django_outbox.celery_workers.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware, as_microseconds, read_clock
 from django_outbox.databases.outboxes import OutboxTable
-from django_outbox.deliveries.limits import RECOUNT, offset_of
+from django_outbox.deliveries.limits import RECOUNT
 from django_outbox.deliveries.store import FRONT_CALLS, Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.envelopes import send_marker
@@ -73,12 +73,26 @@ class Recovery:
         """Watch the lanes of these calls and of their successors, because something has happened to them."""
         rows = self._rows.filter(message_id__in=message_ids, destination__name=DURABLE_CONSUMER)
         for each in rows.only(
-            "destination_id", "queue", "niceness", "available_at", "finished_at", "may_unblock"
+            "destination_id",
+            "queue",
+            "niceness",
+            "limited_task",
+            "available_at",
+            "finished_at",
+            "may_unblock",
         ):
             # The end of an outage makes the calls due that it has held back.
             since = as_microseconds(self._offering.moment(each.finished_at or each.available_at))
             lanes = [
-                Lane(each.destination_id, DURABLE_CONSUMER, each.queue, each.niceness, 0.0, since)
+                Lane(
+                    each.destination_id,
+                    DURABLE_CONSUMER,
+                    each.queue,
+                    each.niceness,
+                    0.0,
+                    since,
+                    each.limited_task,
+                )
             ]
             if each.may_unblock:
                 unblocked = self._store.unblock({each.destination_id: each.id})
@@ -91,9 +105,9 @@ class Recovery:
             return
         with in_served_outbox():
             announced = announced_lanes(self._outbox.database, RECOUNT * 3)
-        for destination_id, queue, niceness in announced:
+        for destination_id, queue, niceness, task in announced:
             if self._taking.reads(queue):
-                self.watch([Lane(destination_id, DURABLE_CONSUMER, queue, niceness, 0.0)])
+                self.watch([Lane(destination_id, DURABLE_CONSUMER, queue, niceness, 0.0, 0, task)])
 
     def _offer(self, key: LaneKey) -> float | None:
         lane = self._watched.get(key)
@@ -138,17 +152,25 @@ class Recovery:
         """Send a marker, unless any keeper has just sent one. The pause grows with the backlog's age."""
         pause = max(pause, outbox_settings().celery.tick)
         job = SharedJob.FIND_LOST_CALLS
-        if take_turn(self._outbox.database, job, pause, queue=lane.queue, niceness=lane.niceness):
+        if take_turn(
+            self._outbox.database,
+            job,
+            pause,
+            queue=lane.queue,
+            niceness=lane.niceness,
+            task=lane.limited_task,
+        ):
             self._send_marker(lane, before, is_second=False)
 
     def _send_marker(self, lane: Lane, before: datetime, *, is_second: bool) -> None:
-        fields = [*lane.key, lane.due_since, as_microseconds(before), is_second]
-        send_marker(self._outbox, lane.queue, lane.niceness - offset_of(lane), fields)
+        fields = [lane.destination_id, lane.queue, lane.niceness, lane.due_since]
+        fields += [as_microseconds(before), is_second, lane.limited_task]
+        send_marker(self._outbox, lane.queue, lane.niceness, fields)
 
     def note_marker(self, fields: Sequence[Any]) -> None:
         """Offer the calls again whose envelopes should have arrived before this marker."""
-        destination, queue, niceness, since, sent_at, is_second = fields[:6]
-        lane = Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since)
+        destination, queue, niceness, since, sent_at, is_second, *limited_task = fields
+        lane = Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since, *limited_task)
         before = as_aware(sent_at)
         if not self._store.offers_in_front(lane, before):
             return

@@ -156,7 +156,8 @@ class UnknownTasks:
 
     def _review(self, task: _QueuedTask) -> float | None:
         """End or renew the hold. Return the seconds until the next review, if one is needed."""
-        has_turn = partial(take_turn, self._alias, queue=task.queue, topic=task.topic)
+        name = task.topic.removeprefix(f"{DURABLE_TASKS}.")
+        has_turn = partial(take_turn, self._alias, queue=task.queue, task=name)
         again = _LOOK_EVERY.total_seconds()
         if not has_turn(SharedJob.CHECK_UNKNOWN_TASK, _LOOK_EVERY * 0.9):
             return again

@@ -373,7 +373,9 @@ def _parts(
     limited, large = [], []
     # Retries come after the backlog in the index, so they have a limit of their own.
     ranges = {
-        Status.PENDING.value: [Q(each, queue="", niceness=0, limited_task="") for each in (IS_DUE, IS_DUE_LATER)]
+        Status.PENDING.value: [
+            Q(each, queue="", niceness=0, limited_task="") for each in (IS_DUE, IS_DUE_LATER)
+        ]
         + [Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
         Status.DEAD.value: [Q()],
     }

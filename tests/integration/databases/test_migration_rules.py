@@ -78,8 +78,11 @@ def test_the_rollback_guard_understands_every_operation():
     ) == [
         # It adds a choice.
         "django_outbox.0031_recovery: Alter field status on storeddeadletter",
-        # It changes no table.
-        "django_outbox.0049_worker_state: Custom state/database change combination",
+        # Reversing these creates something, or deletes quotas, which the next claims store again.
+        "django_outbox.0049_worker_state: Delete model WakeUpCount",
+        "django_outbox.0055_unique_lane_offset: Raw Python operation",
+        "django_outbox.0055_unique_lane_offset: Remove constraint django_outbox_quota_lanes from model quota",
+        "django_outbox.0056_remove_lane_offset: Remove field lane_offset from quota",
     ]
 
 
