@@ -390,7 +390,7 @@ def test_an_operator_discards_a_waiting_delivery_but_not_a_running_one():
     first, _ = send(1, 2, aggregate="a")
     consume("--max-messages", "1")
     assert "Discarded 1 delivery" in run(*DISCARD, "--id", first.message_id, "--reason", "OPS-1")
-    assert "discarded: OPS-1" in Delivery.objects.discarded().get().last_error
+    assert Delivery.objects.discarded().get().discard_reason == "OPS-1"
     assert OutboxMessage.objects.published().count() == 2
 
     store_for().start(claim())
