@@ -78,12 +78,12 @@ def queue_lines(found: FoundLetters, named: int, aggregates: Mapping[UUID, str])
     if any(cause for cause, _ in found.causes):
         causes = (f"{cause or 'not recorded'} {number:,}" for cause, number in found.causes)
         yield f"{'':>10}  by cause: {', '.join(causes)}"
-    of_group: defaultdict[tuple[str, str], list[DeadLetter]] = defaultdict(list)
+    of_group: defaultdict[tuple[str, str, str], list[DeadLetter]] = defaultdict(list)
     for letter in found.letters:
-        of_group[letter.topic, letter.reason].append(letter)
+        of_group[letter.topic, letter.reason, letter.task].append(letter)
     for group in found.groups:
         yield f"{group.number:>10,}  {group.topic}  {group.reason}"
-        letters = of_group[group.topic, group.reason][:named]
+        letters = of_group[group.topic, group.reason, group.task][:named]
         for each in letters:
             about = aggregates.get(each.id, "")
             yield f"{'':>10}    {each.id}  {_age(each.given_up_at)}  {about}".rstrip()

@@ -134,6 +134,8 @@ class StoredDeadLetter(models.Model):
     protects_inbox = models.BooleanField(null=True, editable=False)
     # The message's id in our outbox, if consumers know it by another one. See ``event_identity()``.
     original_id = models.UUIDField(null=True, editable=False)
+    # The Celery task that the message was sent to, if any.
+    task = ExactCharField(max_length=255, blank=True, default="", db_default="", editable=False)
 
     class Meta:
         required_db_features = DATABASE_FEATURES

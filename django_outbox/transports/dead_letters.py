@@ -60,11 +60,13 @@ class DeadLetter:
     """The id of its row in the table of dead letters, or 0."""
     is_delivery: bool = False
     """Whether it is a dead delivery, whose message the outbox has accepted."""
+    stored_task: str = ""
+    """The column ``task`` of its row, which is known even if the headers were not loaded."""
 
     @property
     def task(self) -> str:
-        """Return the name of the Celery task that the message is for, if the headers name one."""
-        return text_of(named_task(self.headers))
+        """Return the name of the Celery task that the message is for, or an empty string."""
+        return text_of(named_task(self.headers), self.stored_task)
 
     @property
     def key(self) -> str:

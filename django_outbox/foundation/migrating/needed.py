@@ -131,6 +131,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.sentseries",
         "django_outbox.storeddeadletter.original_id",
         "django_outbox.storeddeadletter.protects_inbox",
+        "django_outbox.storeddeadletter.task",
         "django_outbox.storedfailure",
         "django_outbox.storedresponse",
         "django_outbox.taskrun",

@@ -72,10 +72,12 @@ def dead_letters() -> DeadLetterStore:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The matching dead letters of one queue that have the same topic and reason."""
+    """The matching dead letters of one queue that have the same topic, reason and task."""
 
     topic: str
     reason: str
+    task: str
+    """The Celery task that a broker's messages were sent to, or an empty string."""
     number: int
     latest: datetime | None
     """When the group's most recent message was dead-lettered."""
@@ -214,8 +216,8 @@ class BrokerQueues:
         most = self._reach if selection.message_ids else SHOWN
         visit = self._store.visit(self._own(queue), note, most)
         visit.forgotten, visit.handled = answers[Memory.FORGOTTEN], answers[Memory.HANDLED]
-        numbers = Counter((each.topic, each.reason) for each in letters)
-        latest = {(each.topic, each.reason): each.given_up_at for each in letters}
+        numbers = Counter((each.topic, each.reason, each.task) for each in letters)
+        latest = {(each.topic, each.reason, each.task): each.given_up_at for each in letters}
         groups = tuple(
             Group(*key, numbers[key], latest[key])
             for key in sorted(numbers, key=lambda key: (-numbers[key], key))
@@ -326,12 +328,21 @@ def page_of(matching: QuerySet[Any], selection: Selection) -> tuple[list[Any], i
     return rows[:PAGE], rows[PAGE - 1].id if len(rows) > PAGE else 0
 
 
-def groups_of(matching: QuerySet[Any], *, error: str, dead_at: str) -> tuple[Group, ...]:
-    """Return the largest groups of rows with the same topic and error. The keywords name columns."""
-    grouped = matching.values_list("topic", error).annotate(number=Count("id"), latest=Max(dead_at))
+def groups_of(
+    matching: QuerySet[Any], *, error: str, dead_at: str, task: str = ""
+) -> tuple[Group, ...]:
+    """Return the largest groups of rows with the same topic, error and task. The keywords name columns."""
+    columns = ["topic", error, task] if task else ["topic", error]
+    grouped = matching.values(*columns).annotate(number=Count("id"), latest=Max(dead_at))
     return tuple(
-        Group(topic, reason, number, latest and as_utc(latest))
-        for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
+        Group(
+            topic=row["topic"],
+            reason=row[error],
+            task=row.get(task, ""),
+            number=row["number"],
+            latest=row["latest"] and as_utc(row["latest"]),
+        )
+        for row in grouped.order_by("-number", "topic")[:GROUPS]
     )
 
 

@@ -56,7 +56,7 @@ class _Failure(Protocol):
     def topic(self) -> str: ...
 
     @property
-    def reason(self) -> str: ...
+    def task(self) -> str: ...
 
 
 def message_in(letter: DeadLetter) -> Message:
@@ -135,9 +135,7 @@ class Inboxes:
 
     def likely_consumers(self, row: _Failure) -> tuple[Consumer, ...]:
         """Return the consumers that a requeue would probably reach, without reading the content."""
-        # Only the content names the task for certain, but letter_of() repeats it in one of these.
-        names = (row.reason.partition(": ")[0], row.topic)
-        return self._consumers(row.topic, next((it for it in names if it in self._tasks), ""))
+        return self._consumers(row.topic, row.task if row.task in self._tasks else "")
 
     def maybe_forgotten(self, rows: Sequence[StoredDeadLetter]) -> list[StoredDeadLetter]:
         """Return the rows that ``recall()`` may find forgotten, without reading their content."""

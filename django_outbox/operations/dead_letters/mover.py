@@ -442,6 +442,7 @@ def _store(alias: str, queue: DeadLetterQueue, taken: Sequence[TakenLetter]) -> 
                 again.update(
                     status=DeadLetterStatus.DEAD,
                     content=rows[key].content,
+                    task=rows[key].task,
                     arrivals=F("arrivals") + 1,
                     changed_at=rows[key].changed_at,
                 )
@@ -471,6 +472,7 @@ def _row(
         original_queue=storable_text(letter.queue, 255),
         message_id=letter.id,
         topic=storable_text(letter.topic, 255),
+        task=storable_text(letter.task, 255),
         reason=storable_text(letter.reason, _REASON_LENGTH),
         cause=printable(letter.cause).encode("ascii", "replace").decode()[:CAUSE_LENGTH],
         content=content_of(taken.raw, fingerprint),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -24,6 +23,7 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, rea
 from django_outbox.deliveries import placeholders
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.foundation.logs.text import storable_text
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
@@ -158,7 +158,7 @@ class DeadLetterTable:
             queue,
             tuple(self._with_body(queue, row) if with_bodies else _letter(row) for row in rows),
             visit,
-            groups=groups_of(matching, error="reason", dead_at="dead_at"),
+            groups=groups_of(matching, error="reason", dead_at="dead_at", task="task"),
             matching=total,
             causes=tuple(causes.most_common(GROUPS)),
             next_after=next_after,
@@ -247,13 +247,14 @@ class DeadLetterTable:
         """Return the queue's stored dead letters that match the selection and have the status
         ``dead``.
         """
+        tasks = [storable_text(name, 255) for name in selection.tasks]
         rows = StoredDeadLetter.objects.using(self.alias).filter(
             selection.common_filter(
                 self.alias,
                 time="dead_at",
                 error="reason",
                 cause="cause",
-                of_tasks=self._of_tasks(queue, selection.tasks),
+                of_tasks=Q(task__in=tasks) if tasks else None,
             ),
             status=DeadLetterStatus.DEAD,
             queue=self._keys[queue],
@@ -311,22 +312,6 @@ class DeadLetterTable:
         for queue in queues:
             found |= self.matching(queue, selection)
         return found
-
-    def _of_tasks(self, queue: str, names: Sequence[str]) -> Q:
-        """Return a filter for the queue's dead letters that were sent to these Celery tasks.
-
-        ``letter_of()`` puts the task's name before the reason, unless the topic is that name. An event's
-        topic can also equal a task's name, so the headers decide for those rows.
-        """
-        if not names:
-            return Q()
-        namesakes = StoredDeadLetter.objects.using(self.alias).filter(
-            status=DeadLetterStatus.DEAD, queue=self._keys[queue], topic__in=names
-        )
-        rows = namesakes.iterator(STEP)
-        others = [row.id for row in rows if self._with_body(queue, row).task not in names]
-        is_in_reason = Q(reason__regex=f"^({'|'.join(map(re.escape, names))}): ")
-        return is_in_reason | (Q(topic__in=names) & ~Q(id__in=others))
 
     def _inboxes(self, queue: str) -> Inboxes:
         return Inboxes(self._keys[queue], read_clock(self.alias))
@@ -449,7 +434,7 @@ def end_handled(alias: str, seconds: float = _GLANCE) -> None:
 
 
 def _without_content(rows: QuerySet[StoredDeadLetter]) -> QuerySet[StoredDeadLetter]:
-    return rows.only("message_id", "topic", "reason", "protects_inbox")
+    return rows.only("message_id", "topic", "task", "protects_inbox")
 
 
 def _parts(rows: QuerySet[StoredDeadLetter]) -> Iterator[list[StoredDeadLetter]]:
@@ -512,6 +497,7 @@ def _letter(row: StoredDeadLetter) -> DeadLetter:
         given_up_at=as_utc(row.dead_at),
         cause=row.cause,
         row_id=row.id,
+        stored_task=row.task,
         headers={},
         body=b"",
         decode=partial(_unreadable, "was not loaded"),

@@ -79,8 +79,10 @@ class SelectedLetters:
             self._add_consumers(
                 audience, found, is_all=changed == len(found.letters) == found.matching
             )
-        groups = {Group(Status.DEAD, it.topic, it.reason): it.number for it in found.groups}
-        return Preview(self._counts(changed, visit), Counter(groups), visit.total - visit.seen)
+        groups = Counter[Group]()
+        for each in found.groups:
+            groups[Group(Status.DEAD, each.topic, each.reason)] += each.number
+        return Preview(self._counts(changed, visit), groups, visit.total - visit.seen)
 
     def message_ids(self) -> set[UUID]:
         """Return the ids of the matching dead letters, or raise ``DeadLettersUnavailable``."""

@@ -14,7 +14,7 @@ from django_outbox.models import Delivery, Pause
 from tests.support.celery_messages import call_of, send
 from tests.support.celery_shop import shop
 from tests.support.databases import on_postgresql_and_mysql
-from tests.support.dead_letters import give_up, move, plant
+from tests.support.dead_letters import dead, give_up, move, plant
 from tests.support.durable_shop import durable
 from tests.support.publishing import make_message
 
@@ -123,6 +123,16 @@ def test_a_tasks_dead_letters_are_selected_on_the_broker_and_in_the_table(plant,
     assert "Would discard 2 " in run(f"{discard} --task shop_book --dry-run")
     assert "Discarded 2 " in run(f"{discard} --task shop.book")
     assert "Discarded 6 " in run(discard, task=tasks[1:])
+
+
+def test_a_reworded_reason_does_not_change_a_dead_letters_task(plant):
+    calls = [call_of(make_message(), task) for task in ("shop.book", "shop.book", "shop.ship")]
+    send(plant.settings["URL"], plant.dead_letter_queue, *calls)
+    plant.wait_for_dead(3)
+    move(plant)
+    dead.update(reason="shop.ship: in other words")
+    assert "Discarded 1 " in run("outbox_dead_letters --discard --reason done --task shop.ship")
+    assert "Discarded 2 " in run("outbox_dead_letters --discard --reason done --task shop.book")
 
 
 def test_dead_letters_that_name_no_task_get_a_hint(plant):

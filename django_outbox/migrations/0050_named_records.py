@@ -1,0 +1,148 @@
+"""Give columns to the states that earlier releases have kept in texts or special values.
+
+Each step skips what an interrupted run has done, and each conversion commits in batches.
+"""
+
+import json
+import sys
+from base64 import b64decode
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any
+
+from django.db import migrations, models, transaction
+
+from django_outbox.databases import compat
+from django_outbox.databases.columns import ExactCharField
+
+BATCH = 500
+#: Fewer dead letters are read at once, because each has a whole message.
+LETTERS = 50
+#: The header ``task`` of a plain CloudEvent.
+NO_TASK = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
+
+
+class AddMissingField(migrations.AddField):
+    """Add a column, unless an interrupted run has added it."""
+
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
+    ) -> None:
+        connection = schema_editor.connection
+        model = to_state.apps.get_model(app_label, self.model_name)
+        if not self.allow_migrate_model(connection.alias, model):
+            return
+        if not compat.collects_sql(schema_editor) and self.name in columns_of(model, connection):
+            return
+        # SQLite copies the table with several statements.
+        is_copied = connection.vendor == "sqlite"
+        with transaction.atomic(connection.alias) if is_copied else nullcontext():
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+def columns_of(model: Any, connection: Any) -> list[str]:
+    table = connection.ops.quote_name(model._meta.db_table)
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT * FROM {table} WHERE 1 = 0")
+        return [column[0] for column in cursor.description]
+
+
+def rows_of(name: str, apps: Any, schema_editor: Any) -> Any:
+    """Return the model's rows. There are none before MongoDB's collections have been created."""
+    connection = schema_editor.connection
+    model = apps.get_model("django_outbox", name)
+    rows = model.objects.using(connection.alias).all()
+    return rows if model._meta.db_table in connection.introspection.table_names() else rows.none()
+
+
+def batches(rows: Any, size: int) -> Iterator[list[Any]]:
+    """Yield the rows in batches. Update them by id, because MySQL locks each row that an UPDATE reads."""
+    rows = rows.order_by("id")
+    batch = list(rows[:size])
+    while batch:
+        yield batch
+        batch = list(rows.filter(id__gt=batch[-1].id)[:size])
+
+
+def name_tasks(apps: Any, schema_editor: Any) -> None:
+    """Copy the Celery task of each dead letter from its content. Only dead rows still have one."""
+    letters = rows_of("StoredDeadLetter", apps, schema_editor)
+    # A MongoDB document lacks the new field.
+    unnamed = letters.filter(models.Q(task="") | models.Q(task__isnull=True), status="dead")
+    unreadable = 0
+    for batch in batches(unnamed, LETTERS):
+        ids_by_task = defaultdict(list)
+        for letter in batch:
+            try:
+                task = task_in(letter)
+            except Exception:  # Neither a missing key nor a damaged row may stop the upgrade.
+                unreadable += 1
+                task = task_before(letter.reason)
+            if task != letter.task:
+                ids_by_task[task].append(letter.id)
+        for task, ids in ids_by_task.items():
+            letters.filter(id__in=ids).update(task=task)
+    if unreadable:
+        sys.stdout.write(
+            f"\n    The content of {unreadable:,} stored dead letters could not be read, so"
+            " outbox_dead_letters --task may not find them. Select them with --topic or --queue.\n"
+        )
+
+
+def task_in(letter: Any) -> str:
+    """Return the task that the headers of a stored dead letter name, or an empty string."""
+    from django_outbox.foundation.logs.text import storable_text
+    from django_outbox.models.encrypted_json import Binding, token_in
+
+    content = letter.content
+    if token := token_in(content):
+        binding = Binding("django_outbox.storeddeadletter.content", letter.fingerprint)
+        content = json.loads(binding.decrypt(token))
+    parts = [(name, b64decode(text or "")) for name, text in content["parts"]]
+    task = headers_in(parts).get("task")
+    return storable_text(task, 255) if isinstance(task, str) and task != NO_TASK else ""
+
+
+def headers_in(parts: list[tuple[str, bytes]]) -> Any:
+    match parts:
+        case [("envelope", envelope), _]:  # Celery
+            return json.loads(envelope)["headers"]
+        case [("headers", headers), _, _]:  # A project's own transport
+            return json.loads(headers)
+        case [("exchange", _), _, (_, properties), _]:  # RabbitMQ
+            from django_outbox.brokers.rabbitmq.frames import parse_properties
+
+            return parse_properties(properties).headers or {}
+        case _:  # Kafka's headers follow the time, the key and the value.
+            return {name: value.decode(errors="replace") for name, value in parts[3:]}
+
+
+def task_before(reason: str) -> str:
+    """Return the name with which a reason begins. That of an event's dead letter is ``TASK: REASON``."""
+    name, separator, _ = reason.partition(": ")
+    return name[:255] if separator and " " not in name else ""
+
+
+class Migration(migrations.Migration):
+    atomic = False
+
+    dependencies = [
+        ("django_outbox", "0048_series"),
+    ]
+
+    operations = [
+        AddMissingField(
+            model_name="storeddeadletter",
+            name="task",
+            field=ExactCharField(
+                blank=True, db_default="", default="", editable=False, max_length=255
+            ),
+        ),
+        migrations.RunPython(
+            name_tasks,
+            migrations.RunPython.noop,
+            hints={"model_name": "storeddeadletter"},
+            elidable=True,
+        ),
+    ]

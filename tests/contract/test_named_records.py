@@ -1,0 +1,89 @@
+"""Migration 0050 converts the states that earlier releases have kept in texts or special values."""
+
+import json
+from base64 import b64encode
+from importlib import import_module
+from uuid import uuid4
+
+import pika
+import pytest
+from django.db import connection
+from django.db.migrations.loader import MigrationLoader
+from django.utils import timezone
+
+from django_outbox.messages.amqp import NO_TASK
+from django_outbox.models import StoredDeadLetter
+from django_outbox.operations.dead_letters.content import content_of
+from tests.support.databases import on_every_database_and_mongodb
+
+pytestmark = on_every_database_and_mongodb
+
+NAME = "0050_named_records"
+module = import_module(f"django_outbox.migrations.{NAME}")
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(module, "BATCH", 2)
+    monkeypatch.setattr(module, "LETTERS", 2)
+
+
+def upgrade(model, column):
+    """Run the migration on the current tables, as after an interruption. A document loses the new field first."""
+    if connection.vendor == "mongodb":
+        connection.get_collection(model._meta.db_table).update_many({}, {"$unset": {column: ""}})
+    loader = MigrationLoader(None)
+    before = loader.project_state(("django_outbox", NAME), at_end=False)
+    for _ in range(2):
+        with connection.schema_editor(atomic=False) as editor:
+            loader.get_migration("django_outbox", NAME).apply(before.clone(), editor)
+
+
+def stored(model, column):
+    return list(model.objects.order_by("id").values_list(column, flat=True))
+
+
+def raw_letters(headers):
+    """Return a message as it is stored for Celery, an own transport, RabbitMQ and Kafka."""
+    properties = b"".join(pika.BasicProperties(headers=headers).encode())
+    in_kafka = [(name, value.encode()) for name, value in headers.items()]
+    body = ("body", b"{}")
+    return [
+        [("envelope", json.dumps({"headers": headers, "added": {}}).encode()), body],
+        [("headers", json.dumps(headers).encode()), body, ("added", b"{}")],
+        [("exchange", b""), ("routing_key", b"q"), ("properties", properties), body],
+        [("timestamp", None), ("key", None), ("value", b"{}"), *in_kafka],
+    ]
+
+
+def letter(fingerprint, content, reason):
+    now = timezone.now()
+    StoredDeadLetter.objects.create(
+        fingerprint=fingerprint,
+        message_id=uuid4(),
+        reason=reason,
+        content=content,
+        dead_at=now,
+        changed_at=now,
+    )
+
+
+def test_a_dead_letter_gets_the_task_from_its_content(database):
+    for headers in ({"task": "shop.book"}, {"task": NO_TASK}, {"id": "7"}):
+        for raw in raw_letters(headers):
+            fingerprint = uuid4().hex
+            letter(fingerprint, content_of(raw, fingerprint), "ValueError: no")
+    assert all("$encrypted" in each for each in stored(StoredDeadLetter, "content"))
+    in_plaintext = [["envelope", b64encode(b'{"headers": {"task": "shop.ship"}}').decode()]]
+    letter("plain", {"parts": [*in_plaintext, ["body", ""]]}, "ValueError: no")
+    upgrade(StoredDeadLetter, "task")
+    assert stored(StoredDeadLetter, "task") == ["shop.book"] * 4 + [""] * 8 + ["shop.ship"]
+
+
+def test_an_unreadable_dead_letter_gets_the_task_from_its_reason(database, capsys):
+    of_another_row = content_of(raw_letters({"task": "shop.ship"})[0], "another")
+    letter("a", of_another_row, "shop.book: ValueError: no")
+    letter("b", of_another_row, "it was rejected: no")
+    upgrade(StoredDeadLetter, "task")
+    assert stored(StoredDeadLetter, "task") == ["shop.book", ""]
+    assert "2 stored dead letters" in capsys.readouterr().out
