@@ -121,8 +121,7 @@ ASK_AGAIN = timedelta(seconds=30)
 #: How long a worker keeps trying to store the outcome of an external request while the database is
 #: down.
 _DATABASE_TIMEOUT: Final = timedelta(seconds=30)
-#: The text stored in ``last_error`` if an external request took effect, but its outcome could not
-#: be stored.
+#: Explains ``ExternalCall.is_outcome_lost`` in errors.
 _TOOK_EFFECT: Final = "the call took effect, and its outcome could not be stored"
 #: An outcome that a JSON column would reject or change is stored as JSON text under this key:
 #: ``{"$json": "<text>"}``.
@@ -452,7 +451,7 @@ class _CallReservation:
             elif found.state != CallState.SUCCEEDED:
                 columns = self._lease() if can_look_up else _no_lease(CallState.UNKNOWN)
                 self._rows().update(**columns)
-        self.took_effect = found.last_error.startswith(_TOOK_EFFECT)
+        self.took_effect = found.is_outcome_lost
         return found
 
     def _other_consumer(self) -> str | None:
@@ -487,9 +486,10 @@ class _CallReservation:
 
     def _mark_unknown(self, error: Exception) -> None:
         kind = class_name(error)
+        text = f"{_TOOK_EFFECT}: {kind}" if self.took_effect else kind
         # If this write fails too, the lease expires, which also marks the outcome as unknown.
         with suppress(DatabaseError):
-            self._finish(CallState.UNKNOWN, f"{_TOOK_EFFECT}: {kind}" if self.took_effect else kind)
+            self._finish(CallState.UNKNOWN, text, is_outcome_lost=self.took_effect)
 
     def _succeeded(self, outcome: Any) -> Any:
         """Store the outcome, and return it in the form that later deliveries will receive.
@@ -542,7 +542,7 @@ class _CallReservation:
                     # reservation now.
                     self._rows().filter(repeats=self.repeats).exclude(
                         state=CallState.SUCCEEDED
-                    ).update(**_no_lease(CallState.SUCCEEDED), outcome=outcome, last_error="")
+                    ).update(**_ended(CallState.SUCCEEDED, ""), outcome=outcome)
                 return None
             except DatabaseError as error:
                 error_class = type(error)
@@ -555,9 +555,14 @@ class _CallReservation:
             if not tries:
                 return error_class
 
-    def _finish(self, state: CallState, error: str) -> None:
+    def _finish(self, state: CallState, error: str, *, is_outcome_lost: bool = False) -> None:
         held = self._rows().filter(lease_token=self.token)
-        held.update(**_no_lease(state), last_error=shortened(error, 255))
+        held.update(**_ended(state, shortened(error, 255), is_outcome_lost=is_outcome_lost))
+
+
+def _ended(state: CallState, error: str, *, is_outcome_lost: bool = False) -> dict[str, Any]:
+    """Return the column values that record how an external request has ended."""
+    return {**_no_lease(state), "last_error": error, "is_outcome_lost": is_outcome_lost}
 
 
 def _no_lease(state: CallState) -> dict[str, Any]:
@@ -640,7 +645,7 @@ def resolve(
     note = f"{said}: {' '.join(reason.split())}" if reason.strip() else said
     # A worker that was presumed dead can still overwrite a call that is resolved as failed.
     state = CallState.SUCCEEDED if took_effect else CallState.FAILED
-    columns = {**_no_lease(state), "last_error": note[:255]}
+    columns = _ended(state, note[:255])
     unresolved = calls.unresolved()
     if not (took_effect and should_encrypt(outbox_settings().seal_outcomes)):
         return unresolved.update(**columns, outcome=to_stored(outcome) if took_effect else None)

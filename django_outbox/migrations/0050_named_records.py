@@ -21,6 +21,8 @@ BATCH = 500
 LETTERS = 50
 #: The header ``task`` of a plain CloudEvent.
 NO_TASK = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
+#: How the ``last_error`` of an external request began if its outcome was lost.
+TOOK_EFFECT = "the call took effect, and its outcome could not be stored"
 
 
 class AddMissingField(migrations.AddField):
@@ -124,6 +126,14 @@ def task_before(reason: str) -> str:
     return name[:255] if separator and " " not in name else ""
 
 
+def mark_lost_outcomes(apps: Any, schema_editor: Any) -> None:
+    calls = rows_of("ExternalCall", apps, schema_editor)
+    unfinished = calls.filter(state__in=["reserved", "unknown"])
+    lost = unfinished.filter(last_error__startswith=TOOK_EFFECT).exclude(is_outcome_lost=True)
+    for batch in batches(lost.only("id"), BATCH):
+        calls.filter(id__in=[call.id for call in batch]).update(is_outcome_lost=True)
+
+
 class Migration(migrations.Migration):
     atomic = False
 
@@ -139,10 +149,21 @@ class Migration(migrations.Migration):
                 blank=True, db_default="", default="", editable=False, max_length=255
             ),
         ),
+        AddMissingField(
+            model_name="externalcall",
+            name="is_outcome_lost",
+            field=models.BooleanField(db_default=False, default=False, editable=False),
+        ),
         migrations.RunPython(
             name_tasks,
             migrations.RunPython.noop,
             hints={"model_name": "storeddeadletter"},
+            elidable=True,
+        ),
+        migrations.RunPython(
+            mark_lost_outcomes,
+            migrations.RunPython.noop,
+            hints={"model_name": "externalcall"},
             elidable=True,
         ),
     ]

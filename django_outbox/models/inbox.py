@@ -131,6 +131,8 @@ class ExternalCall(models.Model):
     is_repeat_due = models.BooleanField(default=False, db_default=False, editable=False)
     # Set when find_call() has answered NOT_MADE. A failed request is then not made again.
     is_closed = models.BooleanField(default=False, db_default=False, editable=False)
+    # Whether the request took effect, but its outcome could not be stored and is still missing.
+    is_outcome_lost = models.BooleanField(default=False, db_default=False, editable=False)
 
     objects = ExternalCallQuerySet.as_manager()
 

@@ -12,7 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
 from django_outbox.messages.amqp import NO_TASK
-from django_outbox.models import StoredDeadLetter
+from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.content import content_of
 from tests.support.databases import on_every_database_and_mongodb
 
@@ -87,3 +87,14 @@ def test_an_unreadable_dead_letter_gets_the_task_from_its_reason(database, capsy
     upgrade(StoredDeadLetter, "task")
     assert stored(StoredDeadLetter, "task") == ["shop.book", ""]
     assert "2 stored dead letters" in capsys.readouterr().out
+
+
+def test_a_request_whose_outcome_was_lost_is_marked(database):
+    lost = "the call took effect, and its outcome could not be stored: TypeError"
+    rows = [("unknown", lost), ("unknown", "Timeout"), ("reserved", lost), ("unknown", lost)]
+    rows.append(("succeeded", "said to have taken effect"))
+    for state, error in rows:
+        ExternalCall.objects.create(message_id=uuid4(), state=state, last_error=error)
+    upgrade(ExternalCall, "is_outcome_lost")
+    marks = [bool(each) for each in stored(ExternalCall, "is_outcome_lost")]
+    assert marks == [True, False, True, True, False]

@@ -111,6 +111,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.delivery.unroutable_since",
         "django_outbox.destination",
         "django_outbox.externalcall.is_closed",
+        "django_outbox.externalcall.is_outcome_lost",
         "django_outbox.externalcall.is_repeat_due",
         "django_outbox.externalcall.original_id",
         "django_outbox.historyinterval",

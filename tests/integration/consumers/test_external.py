@@ -373,6 +373,23 @@ def test_that_a_call_took_effect_is_known_where_its_outcome_cannot_be_stored(dat
         once_outside(message, lambda key: 1, look_up=PaymentService().pay_and_lose_the_answer)
     assert "took effect" in the_call().last_error
     assert once_outside(message, lambda key: 1, look_up=lambda key: Found(7)) == 7
+    assert not the_call().is_outcome_lost
+
+
+def test_a_reworded_error_does_not_change_whether_a_call_took_effect(database):
+    lost, unknown = received(), received()
+    with pytest.raises(TypeError):
+        once_outside(lost, lambda key: object())
+    text = the_call().last_error
+    ExternalCall.objects.update(last_error="in other words")
+    with pytest.raises(Timeout):
+        once_outside(unknown, PaymentService().pay_and_lose_the_answer)
+    ExternalCall.objects.filter(is_outcome_lost=False).update(last_error=text)
+    with pytest.raises(OutcomeUnknown, match="call took effect"):
+        once_outside(lost, lambda key: pytest.fail("called again"))
+    with pytest.raises(OutcomeUnknown) as raised:
+        once_outside(unknown, lambda key: pytest.fail("called again"))
+    assert "call took effect" not in str(raised.value)
 
 
 @pytest.mark.deep_on("postgresql", "sqlite")  # So CI runs it on MariaDB.
