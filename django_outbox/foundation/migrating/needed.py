@@ -143,6 +143,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox_encryption.keymove",
         "django_outbox_webhooks.attempt",
         "django_outbox_webhooks.declaredevent",
+        "django_outbox_webhooks.endpoint.last_cause",
         "django_outbox_webhooks.ownerdeletion",
         "django_outbox_webhooks.receivedwebhook",
     }

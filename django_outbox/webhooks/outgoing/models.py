@@ -84,6 +84,10 @@ class Endpoint(RevisedModel):
     # Set once the failures have lasted for FAILING_AFTER.
     is_failing = models.BooleanField(_("failing"), default=False)
     last_error = models.CharField(_("last error"), max_length=100, blank=True)
+    # The code of ``last_error``: "request_failed" or "unreadable". The next success clears both.
+    last_cause = models.CharField(
+        max_length=20, blank=True, default="", db_default="", editable=False
+    )
 
     class Meta:
         required_db_features = DATABASE_FEATURES

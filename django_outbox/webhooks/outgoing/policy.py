@@ -107,6 +107,12 @@ class Change(StrEnum):
     RECOVERED = "recovered"
 
 
+#: The ``last_cause`` of an endpoint whose last request has failed.
+REQUEST_FAILED: Final = "request_failed"
+#: The ``last_cause`` of an endpoint whose URL or secrets cannot be decrypted.
+UNREADABLE: Final = "unreadable"
+
+
 @dataclass(frozen=True, slots=True)
 class Health:
     """A webhook endpoint's record of recent failures. The attributes match the columns of
@@ -118,6 +124,7 @@ class Health:
     is_failing: bool = False
     last_error: str = ""
     disabled_reason: str = ""
+    last_cause: str = ""
 
 
 def health_after(
@@ -144,7 +151,11 @@ def health_after(
             continue
         since = health.failing_since or now
         health = replace(
-            health, failures=health.failures + 1, failing_since=since, last_error=result.summary
+            health,
+            failures=health.failures + 1,
+            failing_since=since,
+            last_error=result.summary,
+            last_cause=REQUEST_FAILED,
         )
         if result.status == GONE or now - since >= disable_after:
             reason = "gone" if result.status == GONE else "failing"

@@ -21,14 +21,19 @@ from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
 from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.health_events import announce
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
-from django_outbox.webhooks.outgoing.policy import GONE, Health, Result, health_after, next_delay
+from django_outbox.webhooks.outgoing.policy import (
+    GONE,
+    UNREADABLE,
+    Health,
+    Result,
+    health_after,
+    next_delay,
+)
 from django_outbox.webhooks.outgoing.schedule import pending_deliveries
 from django_outbox.webhooks.outgoing.targets import Target
 
 #: The ``last_error`` of a delivery that a disabled endpoint missed.
 MISSED: Final = "the endpoint was disabled"
-#: The ``last_error`` of an endpoint whose URL or secrets cannot be decrypted.
-UNREADABLE: Final = "unreadable"
 _HEALTH: Final = tuple(each.name for each in fields(Health))
 
 
@@ -103,7 +108,7 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> bool:
 
 
 def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:
-    """Set ``last_error`` to ``"unreadable"`` on endpoints whose URL or secrets cannot be decrypted.
+    """Record that the URL or the secrets of these endpoints cannot be decrypted.
 
     Endpoints that another transaction has locked are skipped.
     """
@@ -111,7 +116,7 @@ def record_unreadable(store: DeliveryStore, ids: Collection[int]) -> None:
     with store.database.transaction():
         free = endpoints.filter(pk__in=ids).select_for_update(skip_locked=True)
         endpoints.filter(pk__in=list(free.values_list("pk", flat=True))).update(
-            last_error=UNREADABLE
+            last_cause=UNREADABLE, last_error="unreadable"
         )
 
 

@@ -24,8 +24,8 @@ from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.webhooks.outgoing.flow import flow_row
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.policy import UNREADABLE
 from django_outbox.webhooks.outgoing.publisher import webhook_publishers
-from django_outbox.webhooks.outgoing.results import UNREADABLE
 from django_outbox.webhooks.outgoing.schedule import FIRST_DUE, Schedule
 
 _KEY: Final = "webhooks"
@@ -46,7 +46,7 @@ _COUNTED: Final = {
     "newly_disabled": _STATES["disabled"]
     & ~Q(disabled_reason="operator")
     & Q(state_changed_at__gt=DatabaseNow() - _NEWS),
-    "unreadable": _ACTIVE & Q(last_error=UNREADABLE),
+    "unreadable": _ACTIVE & Q(last_cause=UNREADABLE),
 }
 
 
@@ -201,7 +201,7 @@ def _of_endpoints(counts: Mapping[str, int]) -> Iterator[Diagnosis]:
             count,
         )
         advice = _("Give the senders the keyring that the web processes use. No events are lost.")
-        button = _button(last_error=UNREADABLE)
+        button = _button(last_cause=UNREADABLE)
         yield Diagnosis(
             "webhook_endpoints_unreadable", Level.ERROR, _KEY, summary % count, advice, button
         )

@@ -26,7 +26,7 @@ class Target:
     personal_fields: list[str]
     failures: int
     is_failing: bool
-    last_error: str
+    last_cause: str
     url: str = field(repr=False)
     keys: list[tuple[bytes, float]] = field(repr=False)
     """Each signing key, with the Unix time until which it is used."""
@@ -71,7 +71,7 @@ def _read(endpoints: QuerySet[Endpoint]) -> list[Target]:
             "personal_fields",
             "failures",
             "is_failing",
-            "last_error",
+            "last_cause",
         ),
         *Endpoint.ENCRYPTED,
     )

@@ -58,7 +58,7 @@ class Turn:
         self.held: dict[int, ClaimedDelivery] = {}
         """The deliveries that are queued, in flight, or have a result that is not yet recorded."""
         self.has_claimed = False
-        self.is_unhealthy = target.is_failing or target.last_error != ""
+        self.is_unhealthy = target.is_failing or target.last_cause != ""
         """Whether the endpoint's row may record failures, which a success has to clear."""
         self._store, self._gate, self._cursors, self._lease = store, gate, cursors, lease
         self._build = body_builder(target.personal_fields)

@@ -3,10 +3,13 @@
 import re
 from contextlib import closing
 from datetime import timedelta
+from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
+from django.apps import apps
 from django.contrib.auth.models import User
-from django.db import transaction
+from django.db import connection, transaction
 from django.urls import reverse
 from django.utils import timezone
 from prometheus_client import CollectorRegistry
@@ -110,7 +113,7 @@ def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receive
     webhooks.pause_endpoint(paused)
     Endpoint.objects.filter(pk=failing.pk).update(failures=1, failing_since=ago(hours=1))
     place(), send(), send()
-    Endpoint.objects.filter(pk=unreadable.pk).update(last_error="unreadable")
+    Endpoint.objects.filter(pk=unreadable.pk).update(last_cause="unreadable")
     client.force_login(User.objects.create(is_staff=True, is_superuser=True))
 
     page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard"))
@@ -131,6 +134,41 @@ def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receive
     }
     place(), send()
     assert "webhook_endpoints_unreadable" not in problems()
+
+
+def test_a_reworded_error_does_not_change_whether_an_endpoint_is_unreadable(endpoint):
+    broken = endpoint()
+    with connection.cursor() as cursor:
+        cursor.execute(f"UPDATE {Endpoint._meta.db_table} SET url = secret")
+    place(), send()
+    Endpoint.objects.update(last_error="in other words")
+    assert "webhook_endpoints_unreadable" in problems()
+    Endpoint.objects.filter(pk=broken.pk).update(last_cause="", last_error="unreadable")
+    assert "webhook_endpoints_unreadable" not in problems()
+
+
+@pytest.mark.parametrize("text", ["in other words", ""])
+def test_a_success_at_a_new_url_clears_the_last_error_whatever_it_says(endpoint, receiver, text):
+    receiver.answers["/old"] = 500
+    moved = endpoint("/old")
+    place(), send()
+    Endpoint.objects.update(last_error=text)
+    webhooks.update_endpoint(moved, url=moved.url.replace("/old", "/new"))
+    assert Endpoint.objects.get().last_cause == "request_failed"
+    assert send() == 1
+    assert Endpoint.objects.values_list("last_cause", "last_error").get() == ("", "")
+
+
+@on_every_database
+def test_the_upgrade_gives_each_endpoints_error_a_cause(endpoint, monkeypatch):
+    for error in ("HTTP 500", "", "unreadable", "timeout"):
+        Endpoint.objects.filter(pk=endpoint().pk).update(last_error=error)
+    migration = import_module("django_outbox.webhooks.migrations.0006_causes_of_errors")
+    monkeypatch.setattr(migration, "BATCH", 1)
+    for _ in range(2):
+        migration.give_causes(apps, SimpleNamespace(connection=connection))
+    causes = Endpoint.objects.order_by("pk").values_list("last_cause", flat=True)
+    assert list(causes) == ["request_failed", "", "unreadable", "request_failed"]
 
 
 def test_metrics_count_requests_and_endpoints(endpoint, receiver):
