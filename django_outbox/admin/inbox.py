@@ -230,7 +230,14 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
     Consumers use these numbers to skip stale messages.
     """
 
-    list_display = ("aggregate_type", "aggregate_id", "source", "consumer", "sequence")
+    list_display = (
+        "aggregate_type",
+        "aggregate_id",
+        "source",
+        "consumer",
+        "sequence",
+        "accepts_any_sequence",
+    )
     ordering = ("consumer", "aggregate_type", "aggregate_id")
     fields = list_display
     search_fields = ("aggregate_id",)

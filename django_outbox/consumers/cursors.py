@@ -25,8 +25,8 @@ from django_outbox.databases import database_for
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor
 
-#: The initial sequence of a new cursor. It is lower than any real sequence number.
-BEFORE_FIRST: Final = -(2**63)
+#: The columns that ``AggregateCursor.raise_to()`` changes.
+_POSITION: Final = ("sequence", "accepts_any_sequence")
 #: The length of the column ``AggregateCursor.aggregate_type``.
 _TYPE_LENGTH: Final = 100
 
@@ -84,13 +84,14 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
     if not _has_sequence(message):
         return True
     aggregate = _aggregate_of(message)
-    behind = _cursor_of(alias, consumer, aggregate).filter(sequence__lt=message.sequence)
+    is_behind = Q(sequence__lt=message.sequence) | Q(accepts_any_sequence=True)
+    behind = _cursor_of(alias, consumer, aggregate).filter(is_behind)
     # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
     # because on every database an INSERT waits for a concurrent INSERT of the same row.
-    if behind.update(sequence=message.sequence):
+    if behind.update(sequence=message.sequence, accepts_any_sequence=False):
         return True
     _create_main_rows(alias, consumer, [aggregate])
-    if behind.update(sequence=message.sequence):
+    if behind.update(sequence=message.sequence, accepts_any_sequence=False):
         return True
     [is_fresh] = _advance_locked(alias, consumer, [message], [aggregate])
     return is_fresh
@@ -116,6 +117,9 @@ def _advance_locked(
     alias: str, consumer: str, messages: Sequence[Message], aggregates: Collection[Aggregate]
 ) -> list[bool]:
     cursors = _lock_cursors(alias, consumer, aggregates)
+    # bulk_update() takes time for each column, and usually the flag does not change.
+    has_new = any(each.accepts_any_sequence for each in cursors.values())
+    columns = _POSITION if has_new else ("sequence",)
     moved: set[AggregateCursor] = set()
     passed: list[bool] = []
     dropped: list[tuple[Message, int]] = []
@@ -123,14 +127,13 @@ def _advance_locked(
         is_fresh = True
         if message.sequence is not None and message.is_ordered:
             cursor = cursors[_aggregate_of(message)]
-            is_fresh = message.sequence > cursor.sequence
+            is_fresh = cursor.raise_to(message.sequence)
             if is_fresh:
-                cursor.sequence = message.sequence
                 moved.add(cursor)
             else:
                 dropped.append((message, cursor.sequence))
         passed.append(is_fresh)
-    _rows(alias, consumer).bulk_update(moved, ["sequence"])
+    _rows(alias, consumer).bulk_update(moved, columns)
     log_stale(alias, consumer, dropped)
     return passed
 
@@ -147,18 +150,24 @@ def rewind(alias: str, consumer: str, messages: Sequence[Message]) -> None:
         at_last.update(sequence=min(numbers) - 1)
 
 
-def raise_cursors(alias: str, consumer: str, sequences: Mapping[Aggregate, int]) -> None:
-    """Move the consumer's cursors to these sequences unless they are higher, in the caller's transaction."""
+def raise_cursors(alias: str, consumer: str, sequences: Mapping[Aggregate, int | None]) -> None:
+    """Move the consumer's cursors to these sequences unless they are higher, in the caller's transaction.
+
+    For None, a missing cursor is created, and accepts any sequence.
+    """
     # A source with a further row may get the main one now, if the caller has deleted that.
     names = {each.further_row for each in sequences}
     further = _lock_rows(alias, consumer, names)
     _rows(alias, consumer).filter(pk__in=[each.pk for each in further.values()]).delete()
     _create_main_rows(alias, consumer, sequences)
     cursors = _lock_cursors(alias, consumer, sequences)
+    moved: set[AggregateCursor] = set()
     for aggregate, cursor in cursors.items():
         former = further.get(aggregate.further_row, cursor)
-        cursor.sequence = max(cursor.sequence, former.sequence, sequences[aggregate])
-    _rows(alias, consumer).bulk_update(set(cursors.values()), ["sequence"])
+        for sequence in (former.highest, sequences[aggregate]):
+            if cursor.raise_to(sequence):
+                moved.add(cursor)
+    _rows(alias, consumer).bulk_update(moved, _POSITION)
 
 
 def _has_sequence(message: Message) -> bool:
@@ -243,5 +252,6 @@ def _new_row(consumer: str, name: _RowName, source: str) -> AggregateCursor:
         aggregate_type=kind,
         aggregate_id=identifier,
         source=source,
-        sequence=BEFORE_FIRST,
+        sequence=0,
+        accepts_any_sequence=True,
     )

@@ -23,6 +23,8 @@ LETTERS = 50
 NO_TASK = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
 #: How the ``last_error`` of an external request began if its outcome was lost.
 TOOK_EFFECT = "the call took effect, and its outcome could not be stored"
+#: The sequence of a cursor that accepted any sequence.
+BEFORE_FIRST = -(2**63)
 
 
 class AddMissingField(migrations.AddField):
@@ -134,6 +136,13 @@ def mark_lost_outcomes(apps: Any, schema_editor: Any) -> None:
         calls.filter(id__in=[call.id for call in batch]).update(is_outcome_lost=True)
 
 
+def mark_reset_cursors(apps: Any, schema_editor: Any) -> None:
+    cursors = rows_of("AggregateCursor", apps, schema_editor)
+    for batch in batches(cursors.filter(sequence=BEFORE_FIRST).only("id"), BATCH):
+        ids = [cursor.id for cursor in batch]
+        cursors.filter(id__in=ids).update(sequence=0, accepts_any_sequence=True)
+
+
 class Migration(migrations.Migration):
     atomic = False
 
@@ -154,6 +163,13 @@ class Migration(migrations.Migration):
             name="is_outcome_lost",
             field=models.BooleanField(db_default=False, default=False, editable=False),
         ),
+        AddMissingField(
+            model_name="aggregatecursor",
+            name="accepts_any_sequence",
+            field=models.BooleanField(
+                db_default=False, default=False, editable=False, verbose_name="accepts any sequence"
+            ),
+        ),
         migrations.RunPython(
             name_tasks,
             migrations.RunPython.noop,
@@ -164,6 +180,12 @@ class Migration(migrations.Migration):
             mark_lost_outcomes,
             migrations.RunPython.noop,
             hints={"model_name": "externalcall"},
+            elidable=True,
+        ),
+        migrations.RunPython(
+            mark_reset_cursors,
+            migrations.RunPython.noop,
+            hints={"model_name": "aggregatecursor"},
             elidable=True,
         ),
     ]

@@ -66,6 +66,10 @@ class AggregateCursor(models.Model):
     source = OptionalExactCharField(
         _("source"), max_length=255, null=True, blank=True, editable=False
     )
+    # Set by a reset, and in a new row. ``sequence`` does not count until the next message replaces it.
+    accepts_any_sequence = models.BooleanField(
+        _("accepts any sequence"), default=False, db_default=False, editable=False
+    )
 
     class Meta:
         required_db_features = DATABASE_FEATURES
@@ -79,6 +83,19 @@ class AggregateCursor(models.Model):
 
     def __str__(self) -> str:
         return f"{self.consumer} {self.aggregate_type} {self.sequence}"
+
+    @property
+    def highest(self) -> int | None:
+        """The sequence that a message must exceed, or None if any sequence is accepted."""
+        return None if self.accepts_any_sequence else self.sequence
+
+    def raise_to(self, sequence: int | None) -> bool:
+        """Take this sequence if it is higher, without saving, and return whether it was."""
+        if sequence is None or (self.highest is not None and sequence <= self.highest):
+            return False
+        self.sequence = sequence
+        self.accepts_any_sequence = False
+        return True
 
 
 class CallState(models.TextChoices):

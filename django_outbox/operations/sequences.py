@@ -9,7 +9,6 @@ from functools import partial
 from django.db.models import Q, QuerySet
 
 from django_outbox.consumers.cursors import (
-    BEFORE_FIRST,
     Aggregate,
     further_type,
     of_type,
@@ -44,7 +43,7 @@ def stored_sequences(
         rows = rows.filter(of_type(aggregate_type))
     if aggregate_id is not None:
         rows = rows.filter(aggregate_id=aggregate_id)
-    return rows.filter(sequence__gt=BEFORE_FIRST)
+    return rows.exclude(accepts_any_sequence=True)
 
 
 def reset(rows: QuerySet[AggregateCursor]) -> int:
@@ -55,7 +54,7 @@ def reset(rows: QuerySet[AggregateCursor]) -> int:
     """
     number, rest = 0, rows.order_by("pk")
     while ids := list(rest.values_list("pk", flat=True)[:ROWS_PER_STATEMENT]):
-        number += rows.filter(pk__in=ids).update(sequence=BEFORE_FIRST)
+        number += rows.filter(pk__in=ids).update(accepts_any_sequence=True)
         rest = rows.order_by("pk").filter(pk__gt=ids[-1])
     return number
 
@@ -107,10 +106,10 @@ def _move(
     def move_chunk(ids: list[int]) -> int:
         with database.atomic():
             cursors = list(rows.filter(pk__in=ids).select_for_update())
-            targets = defaultdict[str, dict[Aggregate, int]](dict)
+            targets = defaultdict[str, dict[Aggregate, int | None]](dict)
             for cursor in cursors:
                 consumer, aggregate = target_of(cursor.consumer, _aggregate_in(cursor, types))
-                targets[consumer][aggregate] = cursor.sequence
+                targets[consumer][aggregate] = cursor.highest
             table.filter(pk__in=[cursor.pk for cursor in cursors]).delete()
             for consumer, sequences in targets.items():
                 raise_cursors(rows.db, consumer, sequences)

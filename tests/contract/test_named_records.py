@@ -12,7 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
 from django_outbox.messages.amqp import NO_TASK
-from django_outbox.models import ExternalCall, StoredDeadLetter
+from django_outbox.models import AggregateCursor, ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.content import content_of
 from tests.support.databases import on_every_database_and_mongodb
 
@@ -98,3 +98,13 @@ def test_a_request_whose_outcome_was_lost_is_marked(database):
     upgrade(ExternalCall, "is_outcome_lost")
     marks = [bool(each) for each in stored(ExternalCall, "is_outcome_lost")]
     assert marks == [True, False, True, True, False]
+
+
+def test_a_cursor_that_was_reset_accepts_any_sequence(database):
+    for number, sequence in enumerate([-(2**63), 7, -(2**63), -(2**63), 0]):
+        AggregateCursor.objects.create(consumer="view", aggregate_id=number, sequence=sequence)
+    upgrade(AggregateCursor, "accepts_any_sequence")
+    assert stored(AggregateCursor, "sequence") == [0, 7, 0, 0, 0]
+    cursors = AggregateCursor.objects.order_by("id")
+    assert [each.highest for each in cursors] == [None, 7, None, None, 0]
+    assert cursors.exclude(accepts_any_sequence=True).count() == 2

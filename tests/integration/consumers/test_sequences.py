@@ -11,7 +11,7 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.messages import Message
-from django_outbox.models import AuditEntry
+from django_outbox.models import AggregateCursor, AuditEntry
 from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = on_every_database_and_mongodb
@@ -84,6 +84,19 @@ def test_reset_sequences_lets_the_selected_aggregates_accept_lower_sequences(nam
         (1, f"{name} …"),
         (2, name),
     ]
+
+
+@pytest.mark.parametrize("name", ["single", "batch"])
+def test_a_reset_keeps_the_sequence_and_ends_with_the_next_message(name, handled):
+    position = AggregateCursor.objects.values_list("sequence", "accepts_any_sequence")
+    receive(name, 7)
+    assert position.get() == (7, False)
+    command("--reset-sequences", name)
+    assert position.get() == (7, True)
+    receive(name, 0)
+    assert position.get() == (0, False)
+    receive(name, 0)
+    assert handled == [7, 0]
 
 
 def test_a_misspelt_consumer_is_an_error():
