@@ -3,7 +3,7 @@
 A reply is an event that a handler or task enqueues with its own id and ``on_conflict="ignore"``. If three
 runs reply A, B and A, the third reply has the id of the first, and the receiver would be left with B.
 
-Each reply has a ``MessageKey`` row with the times of the first and the last run that enqueued it. A reply was
+Each reply has a ``Reply`` row with the times of the first and the last run that enqueued it. A reply was
 *replaced* by a newer one that a later run enqueued without it. That is harmless if this run enqueues both,
 which is known only when the handler returns.
 """
@@ -23,6 +23,7 @@ from uuid import UUID
 from django.apps import apps
 from django.utils import timezone
 
+from django_outbox.context import fitted
 from django_outbox.databases import Database, set_to
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.rows import NewMessage
@@ -34,14 +35,11 @@ class _History:
     """The stored replies of one sender to one message."""
 
     def __init__(self, alias: str, prefix: str) -> None:
-        keys = (
-            _key_model()
-            .objects.using(alias)
-            .filter(digest__range=(prefix + "0" * 16, prefix + "f" * 16))
-        )
-        self._runs_by_id: dict[UUID | None, tuple[datetime, datetime]] = {}
-        self._ids_by_runs: dict[tuple[datetime, datetime], set[UUID | None]] = defaultdict(set)
-        for message_id, first, last in keys.values_list("message_id", "waiting_since", "used_at"):
+        replies = _reply_model().objects.using(alias)
+        own = replies.filter(digest__range=(prefix + "0" * 16, prefix + "f" * 16))
+        self._runs_by_id: dict[UUID, tuple[datetime, datetime]] = {}
+        self._ids_by_runs: dict[tuple[datetime, datetime], set[UUID]] = defaultdict(set)
+        for message_id, first, last in own.values_list("message_id", "first_run_at", "last_run_at"):
             self._runs_by_id[message_id] = first, last
             self._ids_by_runs[first, last].add(message_id)
 
@@ -67,7 +65,7 @@ class _Run:
 
     def note(self, database: Database, rows: Sequence[NewMessage], skipped: set[UUID]) -> None:
         self._enqueued.update(row.message_id for row in rows)
-        keys = {}
+        replies = {}
         for row in rows:
             prefix = _hash(current_tenant(), self._sender, row.causation_id)
             if row.message_id in skipped:
@@ -79,14 +77,18 @@ class _Run:
                     self._doubtful.append((row, self._histories[place]))
                     continue
             digest = prefix + _hash(str(row.message_id))
-            keys[digest] = _key_model()(
-                digest, row.message_id, waiting_since=self._time, used_at=self._time
+            replies[digest] = _reply_model()(
+                digest=digest,
+                sender=fitted(self._sender),
+                message_id=row.message_id,
+                first_run_at=self._time,
+                last_run_at=self._time,
             )
-        if keys:
-            database.insert_missing(list(keys.values()))
-        if keys and skipped:
-            stored = _key_model().objects.using(database.alias)
-            stored.filter(digest__in=keys).update(used_at=self._time)
+        if replies:
+            database.insert_missing(list(replies.values()))
+        if replies and skipped:
+            stored = _reply_model().objects.using(database.alias)
+            stored.filter(digest__in=replies).update(last_run_at=self._time)
 
     def refuse_replaced(self) -> None:
         for row, history in self._doubtful:
@@ -117,11 +119,11 @@ def note_replies(
         run.note(database, replies, {row.message_id for row in duplicates})
 
 
-def _key_model() -> Any:
-    """Return ``MessageKey``. A Celery app imports this module before Django is set up."""
-    return apps.get_model("django_outbox", "MessageKey")
+def _reply_model() -> Any:
+    """Return ``Reply``. A Celery app imports this module before Django is set up."""
+    return apps.get_model("django_outbox", "Reply")
 
 
 def _hash(*parts: str | None) -> str:
-    """Return one half of a ``MessageKey.digest``."""
+    """Return one half of a ``Reply.digest``."""
     return blake2b(json.dumps(parts).encode(), digest_size=8).hexdigest()

@@ -45,6 +45,18 @@ class AddMissingField(migrations.AddField):
             super().database_forwards(app_label, schema_editor, from_state, to_state)
 
 
+class CreateMissingModel(migrations.CreateModel):
+    """Create a table, unless an interrupted run has created it. It must take only one statement."""
+
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
+    ) -> None:
+        table = to_state.apps.get_model(app_label, self.name)._meta.db_table
+        tables = schema_editor.connection.introspection.table_names()
+        if compat.collects_sql(schema_editor) or table not in tables:
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
 def columns_of(model: Any, connection: Any) -> list[str]:
     table = connection.ops.quote_name(model._meta.db_table)
     with connection.cursor() as cursor:
@@ -151,6 +163,21 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
+        CreateMissingModel(
+            name="Reply",
+            fields=[
+                ("digest", models.CharField(max_length=32, primary_key=True, serialize=False)),
+                ("sender", ExactCharField(max_length=255)),
+                ("message_id", models.UUIDField()),
+                ("first_run_at", models.DateTimeField()),
+                ("last_run_at", models.DateTimeField()),
+            ],
+            options={
+                "verbose_name_plural": "replies",
+                "default_permissions": (),
+                "required_db_features": ("supports_expression_defaults",),
+            },
+        ),
         AddMissingField(
             model_name="storeddeadletter",
             name="task",

@@ -62,6 +62,7 @@ from django_outbox.models.processes import (
     RelayProcessQuerySet,
     WakeUpCount,
 )
+from django_outbox.models.replies import Reply
 from django_outbox.models.schedules import Schedule, ScheduleTiming
 
 __all__ = [
@@ -105,6 +106,7 @@ __all__ = [
     "ReceivedSeries",
     "RelayProcess",
     "RelayProcessQuerySet",
+    "Reply",
     "RetiredTenant",
     "Schedule",
     "ScheduleTiming",

@@ -374,7 +374,7 @@ class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
 class MessageKey(models.Model):
     """Links the name of a ``Replace`` or ``Unique`` key to the latest message enqueued with it.
 
-    Only a keyed hash of the name is stored. A handler's reply has a row too (consumers/replies.py).
+    Only a keyed hash of the name is stored.
     """
 
     # The primary key, because an upsert on another unique index locks gaps on MySQL.

@@ -50,6 +50,7 @@ from django_outbox.models import (
     OutboxMessage,
     ProcessedMessage,
     RelayProcess,
+    Reply,
     Status,
     StoredFailure,
     StoredResponse,
@@ -263,7 +264,7 @@ def prune(
         _forget(walks, visited)
     others = {
         name: counts.pop(name)
-        for name in (*prunable.expired_rows, "failures", "unsent_events")
+        for name in (*prunable.expired_rows, "failures", "unsent_events", "replies")
         if name in counts
     }
     return Pruned(
@@ -455,6 +456,8 @@ def _due_rows(
             yield _DueRows("consumer_processes", gone.order_by("id"))
         if uses_sql(database_for(alias).connection) and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
+        if uses_sql(database_for(alias).connection) and has_table(Reply, alias):
+            yield _DueRows("replies", Reply.objects.using(alias).unused().order_by("pk"))
         for name, expired in prunable.expired_rows.items():
             if (due := expired(alias)) is not None:
                 yield _DueRows(name, due)

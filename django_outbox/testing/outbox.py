@@ -59,6 +59,7 @@ from django_outbox.models import (
     OutboxMessage,
     OutboxMessageQuerySet,
     Quota,
+    Reply,
     UnsentEvent,
 )
 from django_outbox.producer.event import NO_PAYLOAD, Event
@@ -378,6 +379,7 @@ class Outbox:
             Outage.objects.using(alias).delete()
             Quota.objects.using(alias).delete()
             MessageKey.objects.using(alias).delete()
+            Reply.objects.using(alias).delete()
             UnsentEvent.objects.using(alias).delete()
         forget_captured()
 

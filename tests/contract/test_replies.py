@@ -1,6 +1,6 @@
 """In a handler, ``on_conflict="ignore"`` skips a duplicate, but never drops a different event."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from io import StringIO
 from uuid import uuid4, uuid5
 
@@ -12,9 +12,11 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.event_types import event_type
 from django_outbox.exceptions import ConflictingEvent, RejectMessage
-from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.models import Delivery, MessageKey, OutboxMessage, Reply
+from django_outbox.operations.prune import prune
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume, make_due, send
 from tests.support.publishing import make_message
@@ -67,6 +69,17 @@ def test_a_corrected_reply_fails_the_attempt(how):
             reply(FIRST | change, how)
     with pytest.raises(ConflictingEvent, match="another topic"):
         reply(FIRST, how, topic="stock.checked")
+
+
+@on_every_database
+def test_a_reply_has_a_row_until_its_message_is_deleted_and_a_day_has_passed():
+    reply(FIRST)
+    assert Reply.objects.values_list("sender", "message_id").get() == ("ledger", REPLY_ID)
+    assert not MessageKey.objects.exists()
+    Reply.objects.update(last_run_at=DatabaseNow() - timedelta(days=2))
+    assert prune().others["replies"] == 0
+    OutboxMessage.objects.all().delete()
+    assert prune().others["replies"] == 1
 
 
 def test_a_time_equals_the_milliseconds_that_an_earlier_release_has_stored():

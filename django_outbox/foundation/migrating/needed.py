@@ -126,6 +126,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.quota",
         "django_outbox.receivedseries",
         "django_outbox.relayprocess",
+        "django_outbox.reply",
         "django_outbox.schedule.gaps",
         "django_outbox.scheduletiming",
         "django_outbox.sentnumber",
