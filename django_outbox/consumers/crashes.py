@@ -2,7 +2,7 @@
 
 The broker's redelivery count is not enough, because restarts, crashes caused by other messages
 and lost connections increase it too. So each attempt on a redelivered message is recorded as a
-row in the inbox table. The row is committed before the handler is called, and deleted when the
+row of ``StartedAttempt``. The row is committed before the handler is called, and deleted when the
 attempt has a result. If such a row already exists, either that attempt crashed its process, or it
 is still running in a worker that lost its broker connection.
 """
@@ -17,16 +17,20 @@ from typing import Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
+from django.db.models import QuerySet
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import InboxTable, inbox_alias, inbox_for, inbox_name
+from django_outbox.consumers.inbox import inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result
 from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.context import fitted
 from django_outbox.databases import database_for
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import MessageInProgress, RejectMessage
+from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
-from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
+from django_outbox.models import StartedAttempt
 from django_outbox.runtime.limits import process
 from django_outbox.tenants import in_tenant_of, scoped_id, tenant_of
 
@@ -47,11 +51,10 @@ class AttemptRecord:
 
     message: Message = field(repr=False)
     consumers: Sequence[Consumer]
-    name: str
-    """The name of the queue or task on which the attempt was made.
-
-    It is stored in the ``consumer`` column of the inbox row that records the attempt.
-    """
+    queue: str = field(default="", kw_only=True)
+    """The queue that has redelivered the message, if the record is to detect a crash."""
+    consumer: str = field(default="", kw_only=True)
+    """The name of the consumer, if the record shows that it has used its only attempt."""
 
     def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
         """Look for an earlier attempt that started but did not finish.
@@ -108,10 +111,7 @@ class AttemptRecord:
 
         :raises RejectMessage: The handler has started before.
         """
-        database = database_for(self._alias)
-        with database.atomic():
-            is_first = database.insert_new(self.name[:100], [self._row(self.message.attempt)])
-        if not is_first:
+        if not self._insert(self.message.attempt):
             rejection = RejectMessage("its only attempt has already started, and has not succeeded")
             rejection.outbox_cause = Cause.RAISED
             raise rejection
@@ -141,19 +141,20 @@ class AttemptRecord:
             yield is_active
 
     def _add(self, attempt: int) -> None:
-        with suppress(DatabaseError, MessageInProgress):
-            InboxTable(self._alias).add(self.name[:100], self._row(attempt))
+        with suppress(DatabaseError):
+            self._insert(attempt)
 
-    def _row(self, attempt: int) -> dict[str, object]:
-        return {
-            "message_id": self._record_id,
-            "topic": self.message.topic[:255],
-            "sequence": attempt,
-        }
+    def _insert(self, attempt: int) -> bool:
+        """Insert the row and return True, or return False if it exists."""
+        rows = StartedAttempt.objects.using(self._alias)
+        with unless_stored(self._rows), database_for(self._alias).atomic():
+            rows.create(**self._identity, topic=self.message.topic[:255], attempt=attempt)
+            return True
+        return False
 
     def _recorded_attempt(self) -> int:
         with suppress(DatabaseError):
-            return self._rows.values_list("sequence", flat=True).first() or 0
+            return self._rows.values_list("attempt", flat=True).first() or 0
         return 0
 
     def _is_locked(self, consumer: Consumer) -> bool:
@@ -185,7 +186,7 @@ class AttemptRecord:
         if all(consumer.mode is not Mode.SEEN for consumer in consumers):
             return False
         timeout = outbox_settings().consumers.consumer_timeout
-        return not self._rows.older_than(timeout).exists()
+        return not self._rows.filter(started_at__lt=DatabaseNow() - timeout).exists()
 
     def _delete(self) -> None:
         with suppress(DatabaseError):
@@ -196,14 +197,17 @@ class AttemptRecord:
         return self.message.identified().id
 
     @property
-    def _record_id(self) -> UUID:
-        return scoped_id(self._message_id, tenant_of(self.message))
+    def _identity(self) -> dict[str, object]:
+        return {
+            "message_id": scoped_id(self._message_id, tenant_of(self.message)),
+            "queue": fitted(self.queue),
+            "consumer": self.consumer,
+        }
 
     @property
     def _alias(self) -> str:
         return inbox_alias(self.consumers[0])
 
     @property
-    def _rows(self) -> ProcessedMessageQuerySet:
-        rows = ProcessedMessage.objects.using(self._alias)
-        return rows.filter(consumer=self.name[:100], message_id=self._record_id)
+    def _rows(self) -> QuerySet[StartedAttempt]:
+        return StartedAttempt.objects.using(self._alias).filter(**self._identity)

@@ -13,7 +13,8 @@ from typing import Any
 
 from django.db import migrations, models, transaction
 
-from django_outbox.databases import compat
+from django_outbox.databases import compat, database_for
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField
 
 BATCH = 500
@@ -25,6 +26,8 @@ NO_TASK = "django_outbox.CloudEvent.needs_DURABLE_INBOX"
 TOOK_EFFECT = "the call took effect, and its outcome could not be stored"
 #: The sequence of a cursor that accepted any sequence.
 BEFORE_FIRST = -(2**63)
+#: How the ``consumer`` of an inbox row began if the row recorded an attempt, and the column for its rest.
+AT_WORK = {"at work from ": "queue", "at work: ": "consumer"}
 
 
 class AddMissingField(migrations.AddField):
@@ -155,6 +158,30 @@ def mark_reset_cursors(apps: Any, schema_editor: Any) -> None:
         cursors.filter(id__in=ids).update(sequence=0, accepts_any_sequence=True)
 
 
+def move_attempts(apps: Any, schema_editor: Any) -> None:
+    """Move the records of unfinished attempts out of the inbox."""
+    model = apps.get_model("django_outbox", "StartedAttempt")
+    inbox = rows_of("ProcessedMessage", apps, schema_editor)
+    for prefix, column in AT_WORK.items():
+        # No index serves the prefix, and sorting by id would make the database read the table through one.
+        ids = list(inbox.filter(consumer__startswith=prefix).values_list("id", flat=True))
+        for start in range(0, len(ids), BATCH):
+            rows = inbox.filter(id__in=ids[start : start + BATCH])
+            attempts = [
+                model(
+                    message_id=row.message_id,
+                    topic=row.topic,
+                    attempt=row.sequence or 1,
+                    started_at=row.processed_at,
+                    **{column: row.consumer.removeprefix(prefix)},
+                )
+                for row in rows
+            ]
+            if attempts:
+                database_for(rows.db).insert_missing(attempts)
+                rows.delete()
+
+
 class Migration(migrations.Migration):
     atomic = False
 
@@ -176,6 +203,28 @@ class Migration(migrations.Migration):
                 "verbose_name_plural": "replies",
                 "default_permissions": (),
                 "required_db_features": ("supports_expression_defaults",),
+            },
+        ),
+        CreateMissingModel(
+            name="StartedAttempt",
+            fields=[
+                ("id", models.BigAutoField(primary_key=True, serialize=False)),
+                ("message_id", models.UUIDField()),
+                ("topic", ExactCharField(blank=True, max_length=255)),
+                ("queue", ExactCharField(blank=True, max_length=255)),
+                ("consumer", ExactCharField(blank=True, max_length=100)),
+                ("attempt", models.BigIntegerField()),
+                ("started_at", models.DateTimeField(db_default=DatabaseNow())),
+            ],
+            options={
+                "default_permissions": (),
+                "required_db_features": ("supports_expression_defaults",),
+                "constraints": [
+                    models.UniqueConstraint(
+                        fields=("message_id", "queue", "consumer"),
+                        name="django_outbox_started_once",
+                    )
+                ],
             },
         ),
         AddMissingField(
@@ -213,6 +262,12 @@ class Migration(migrations.Migration):
             mark_reset_cursors,
             migrations.RunPython.noop,
             hints={"model_name": "aggregatecursor"},
+            elidable=True,
+        ),
+        migrations.RunPython(
+            move_attempts,
+            migrations.RunPython.noop,
+            hints={"model_name": "startedattempt"},
             elidable=True,
         ),
     ]

@@ -18,6 +18,7 @@ from django_outbox.models.inbox import (
     ExternalCallQuerySet,
     ProcessedMessage,
     ProcessedMessageQuerySet,
+    StartedAttempt,
     StoredResponse,
     StoredResponseQuerySet,
 )
@@ -112,6 +113,7 @@ __all__ = [
     "ScheduleTiming",
     "SentNumber",
     "SentSeries",
+    "StartedAttempt",
     "Status",
     "StoredDeadLetter",
     "StoredFailure",

@@ -54,6 +54,37 @@ class ProcessedMessage(models.Model):
         return f"{self.consumer} {self.message_id}"
 
 
+class StartedAttempt(models.Model):
+    """An attempt on a broker's message that has started, and has no result yet.
+
+    The row is committed before the handler is called, so it outlasts a crash. It has either a
+    ``queue`` or a ``consumer``. See consumers/crashes.py.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    # In a tenant, this is a hash of the tenant and the message's id.
+    message_id = models.UUIDField()
+    topic = ExactCharField(max_length=255, blank=True)
+    # The queue that has redelivered the message. If the row remains, the attempt counts as a crash.
+    queue = ExactCharField(max_length=255, blank=True)
+    # The consumer that must not run twice, and has used its only attempt.
+    consumer = ExactCharField(max_length=100, blank=True)
+    attempt = models.BigIntegerField()
+    started_at = models.DateTimeField(db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_started_once", fields=["message_id", "queue", "consumer"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.queue or self.consumer} {self.message_id}"
+
+
 class AggregateCursor(models.Model):
     """The highest sequence that a consumer has applied for an aggregate. It is never pruned."""
 

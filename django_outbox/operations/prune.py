@@ -51,6 +51,7 @@ from django_outbox.models import (
     ProcessedMessage,
     RelayProcess,
     Reply,
+    StartedAttempt,
     Status,
     StoredFailure,
     StoredResponse,
@@ -264,7 +265,13 @@ def prune(
         _forget(walks, visited)
     others = {
         name: counts.pop(name)
-        for name in (*prunable.expired_rows, "failures", "unsent_events", "replies")
+        for name in (
+            *prunable.expired_rows,
+            "failures",
+            "unsent_events",
+            "replies",
+            "started_attempts",
+        )
         if name in counts
     }
     return Pruned(
@@ -467,6 +474,10 @@ def _due_rows(
         calls = ExternalCall.objects.using(alias).older_than(retention.processed)
         processed, calls = processed.order_by("processed_at"), calls.order_by("updated_at")
         yield _DueRows("processed", processed, column="processed_at", outboxes=outboxes)
+        if has_table(StartedAttempt, alias):  # Only crashes leave rows, so it needs no index.
+            attempts = StartedAttempt.objects.using(alias).order_by("started_at")
+            attempts = attempts.filter(started_at__lt=DatabaseNow() - retention.processed)
+            yield _DueRows("started_attempts", attempts, column="started_at", outboxes=outboxes)
         for state in (CallState.SUCCEEDED, CallState.FAILED):  # The index begins with the state.
             # Only its row has the key of a repeated request, which find_call() needs.
             due = calls.filter(state=state, repeats=0)

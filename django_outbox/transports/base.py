@@ -75,7 +75,7 @@ class Incoming:
     redelivered: bool = False
     """Whether the message may have crashed a worker on an earlier delivery.
 
-    If it is True, the worker records each attempt in the inbox before it calls the handler, so that
+    If it is True, the worker records each attempt in the database before it calls the handler, so that
     a further crash is counted. If it is True when the message is passed to ``Source.retry()``, the
     source should set it on the next delivery too.
     """

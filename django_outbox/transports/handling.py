@@ -144,7 +144,7 @@ class Decoded:
         if self.item.lease is not None:
             return {}
         return {
-            consumer: AttemptRecord(self.message, (consumer,), f"at work: {consumer.name}")
+            consumer: AttemptRecord(self.message, (consumer,), consumer=consumer.name)
             for consumer in self.consumers
             if consumer.mode is Mode.SEEN and self.attempt_of(consumer).is_only_chance
         }
@@ -667,9 +667,7 @@ def _without_running(
 
 
 def _record_of(received: Decoded) -> AttemptRecord:
-    # This text is stored in the inbox, so it must not change.
-    name = f"at work from {received.item.queue}"
-    return AttemptRecord(received.message, received.consumers, name)
+    return AttemptRecord(received.message, received.consumers, queue=received.item.queue)
 
 
 def _is_in(call: Call, received: Decoded) -> bool:

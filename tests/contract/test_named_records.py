@@ -12,7 +12,13 @@ from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
 from django_outbox.messages.amqp import NO_TASK
-from django_outbox.models import AggregateCursor, ExternalCall, StoredDeadLetter
+from django_outbox.models import (
+    AggregateCursor,
+    ExternalCall,
+    ProcessedMessage,
+    StartedAttempt,
+    StoredDeadLetter,
+)
 from django_outbox.operations.dead_letters.content import content_of
 from tests.support.databases import on_every_database_and_mongodb
 
@@ -28,9 +34,9 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(module, "LETTERS", 2)
 
 
-def upgrade(model, column):
+def upgrade(model=None, column=None):
     """Run the migration on the current tables, as after an interruption. A document loses the new field first."""
-    if connection.vendor == "mongodb":
+    if model and connection.vendor == "mongodb":
         connection.get_collection(model._meta.db_table).update_many({}, {"$unset": {column: ""}})
     loader = MigrationLoader(None)
     before = loader.project_state(("django_outbox", NAME), at_end=False)
@@ -108,3 +114,24 @@ def test_a_cursor_that_was_reset_accepts_any_sequence(database):
     cursors = AggregateCursor.objects.order_by("id")
     assert [each.highest for each in cursors] == [None, 7, None, None, 0]
     assert cursors.exclude(accepts_any_sequence=True).count() == 2
+
+
+def test_the_records_of_attempts_move_out_of_the_inbox(database):
+    message_id = uuid4()
+    names = ["at work from a", "at work from b", "at work from c", "at work: sms", "sms"]
+    for name in names:
+        ProcessedMessage.objects.create(consumer=name, message_id=message_id, topic="t", sequence=2)
+    times = stored(ProcessedMessage, "processed_at")
+    # An interrupted run has copied this row, but not deleted it.
+    StartedAttempt.objects.create(
+        message_id=message_id, queue="a", topic="t", attempt=2, started_at=times[0]
+    )
+    upgrade()
+    assert stored(ProcessedMessage, "consumer") == ["sms"]
+    attempts = StartedAttempt.objects.filter(message_id=message_id, topic="t", attempt=2)
+    assert sorted(attempts.values_list("queue", "consumer", "started_at")) == [
+        ("", "sms", times[3]),
+        ("a", "", times[0]),
+        ("b", "", times[1]),
+        ("c", "", times[2]),
+    ]

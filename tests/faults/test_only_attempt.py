@@ -14,7 +14,7 @@ from django_outbox.consumers.registry import Mode, isolated_registry
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.exceptions import MessageInProgress, PostponeMessage, UnknownSchemaVersion
-from django_outbox.models import Delivery, ProcessedMessage
+from django_outbox.models import Delivery, ProcessedMessage, StartedAttempt
 from django_outbox.runtime.limits import ProcessReplaced, process
 from django_outbox.transports import SourceUnavailable, Worker
 from django_outbox.transports.memory import InMemorySource
@@ -202,6 +202,7 @@ def test_behind_a_broker_it_may_postpone_itself(database):
     Worker(source, [sms_consumer(postponing_once(calls))]).run(max_messages=2)
     assert len(calls) == 2
     assert ProcessedMessage.objects.get().consumer == "sms"
+    assert not StartedAttempt.objects.exists()
 
 
 def test_a_broker_that_misses_the_dead_letter_does_not_run_it_again(database):

@@ -57,8 +57,6 @@ from django_outbox.tenants import UnknownTenant, in_tenant_of
 MAX_DELIVERIES = 100
 #: How many names of consumers are looked up in the inbox, besides those that this process declares.
 _MAX_NAMES: Final = 100
-#: The inbox rows whose name starts like this mark a running attempt. See ``AttemptRecord``.
-_AT_WORK: Final = ("at work from ", "at work: ")
 #: The page is needed most when something is broken, so these errors only leave states unknown.
 _UNREADABLE: Final = (DatabaseError, ImproperlyConfiguredOutbox, UnknownTenant)
 _FOR_CONSUMERS: Final = (
@@ -450,8 +448,7 @@ def _names_in_inbox(alias: str) -> Iterator[str]:
         if stored is None:
             return
         name, has_tenant, _tenant = stored.partition("@")
-        if not name.startswith(_AT_WORK):
-            yield name
+        yield name
         # "A" follows "@", so this skips the name's other tenants.
         following = names.filter(consumer__gt=stored)
         if has_tenant:

@@ -22,7 +22,7 @@ from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.foundation.logs.error_details import MAX_TRACEBACK
-from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status, StoredFailure
+from django_outbox.models import Delivery, OutboxMessage, Status, StoredFailure
 from django_outbox.operations.dead_letters.mover import move_queue
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from django_outbox.operations.dead_letters.table import DeadLetterTable
@@ -195,7 +195,6 @@ def test_a_celery_task_is_found_although_it_is_not_in_the_registry():
     assert seen == ["retrying"]
     StoredFailure.objects.all().delete()
     process_once("book", message, lambda message: None)
-    ProcessedMessage.objects.create(consumer="at work: book", message_id=message.id)
     assert story(row) == {"consumer book": "handled"}
 
 

@@ -13,8 +13,10 @@ from django_outbox.consumers.crashes import AttemptRecord
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.models import ProcessedMessage
-from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from django_outbox.exceptions import RejectMessage
+from django_outbox.models import StartedAttempt
+from django_outbox.operations.prune import prune
+from tests.support.databases import on_every_database_and_mongodb, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.threads import Worker, wait_for
 
@@ -26,7 +28,7 @@ def ignore(message: Message) -> None:
 
 
 def record_of(message: Message, *consumers: Consumer) -> AttemptRecord:
-    return AttemptRecord(message, consumers, "at work from ledger")
+    return AttemptRecord(message, consumers, queue="ledger")
 
 
 def leave_behind(record: AttemptRecord, attempt: int) -> None:
@@ -44,10 +46,10 @@ def test_the_record_of_an_attempt_is_deleted_when_the_attempt_returns_or_raises(
     with pytest.raises(ValueError, match="no"), record.recorded(2):
         raise ValueError("no")
     assert record.unfinished(3) is None
-    assert not ProcessedMessage.objects.exists()
+    assert not StartedAttempt.objects.exists()
 
 
-@on_every_database
+@on_every_database_and_mongodb
 def test_an_attempt_that_crashed_its_process_counts_as_failed(database: Database) -> None:
     record = record_of(received(), Consumer(name="ledger", handler=ignore))
     leave_behind(record, 2)
@@ -104,5 +106,26 @@ def test_in_seen_mode_an_unfinished_last_attempt_counts_as_crashed_after_the_bro
     found = record.unfinished(3)
     assert found is not None
     assert found[1].failure is Failure.POSTPONED
-    ProcessedMessage.objects.update(processed_at=DatabaseNow() - timedelta(minutes=31))
+    StartedAttempt.objects.update(started_at=DatabaseNow() - timedelta(minutes=31))
     assert record.unfinished(3) == (3, ENDED)
+
+
+@on_every_database_and_mongodb
+def test_an_only_attempt_can_be_claimed_once_for_each_consumer(database: Database) -> None:
+    message, consumers = received(), [Consumer(name="sms", handler=ignore, mode=Mode.SEEN)]
+    record = AttemptRecord(message, consumers, consumer="sms")
+    record.claim()
+    AttemptRecord(message, consumers, consumer="mail").claim()
+    assert AttemptRecord(message, consumers, queue="sms").unfinished(3) is None
+    with pytest.raises(RejectMessage):
+        record.claim()
+    record.leave(None)
+    record.claim()
+
+
+@on_every_database_and_mongodb
+def test_the_record_of_a_message_that_never_returns_is_pruned(database: Database) -> None:
+    leave_behind(record_of(received(), Consumer(name="ledger", handler=ignore)), 1)
+    assert prune().others.get("started_attempts", 0) == 0
+    StartedAttempt.objects.update(started_at=DatabaseNow() - timedelta(days=8))
+    assert prune().others["started_attempts"] == 1

@@ -182,7 +182,7 @@ def test_a_crash_is_recorded_for_its_own_tenant_only():
     recording()
     same = uuid4()
     acme, beta, nobody = (
-        AttemptRecord(of(name, id=same), [consumer_named("ledger")], "at work")
+        AttemptRecord(of(name, id=same), [consumer_named("ledger")], queue="ledger")
         for name in ("acme", "beta", "nobody")
     )
     with pytest.raises(KeyboardInterrupt), acme.recorded(1):
