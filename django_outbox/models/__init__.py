@@ -17,6 +17,7 @@ from django_outbox.models.inbox import (
     ExternalCallQuerySet,
     ProcessedMessage,
     ProcessedMessageQuerySet,
+    StartedAttempt,
     StoredResponse,
     StoredResponseQuerySet,
 )
@@ -60,6 +61,7 @@ from django_outbox.models.processes import (
     RelayProcess,
     RelayProcessQuerySet,
 )
+from django_outbox.models.replies import Reply
 from django_outbox.models.schedules import Schedule, ScheduleTiming
 from django_outbox.models.workers import (
     AnnouncedLane,
@@ -118,12 +120,14 @@ __all__ = [
     "RecreatedQueue",
     "RelayProcess",
     "RelayProcessQuerySet",
+    "Reply",
     "RetiredTenant",
     "Schedule",
     "ScheduleTiming",
     "SentNumber",
     "SentSeries",
     "SharedJob",
+    "StartedAttempt",
     "Status",
     "StoredDeadLetter",
     "StoredFailure",

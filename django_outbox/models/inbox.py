@@ -54,6 +54,37 @@ class ProcessedMessage(models.Model):
         return f"{self.consumer} {self.message_id}"
 
 
+class StartedAttempt(models.Model):
+    """An attempt on a broker's message that has started, and has no result yet.
+
+    The row is committed before the handler is called, so it outlasts a crash. It has either a
+    ``queue`` or a ``consumer``. See consumers/crashes.py.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    # In a tenant, this is a hash of the tenant and the message's id.
+    message_id = models.UUIDField()
+    topic = ExactCharField(max_length=255, blank=True)
+    # The queue that has redelivered the message. If the row remains, the attempt counts as a crash.
+    queue = ExactCharField(max_length=255, blank=True)
+    # The consumer that must not run twice, and has used its only attempt.
+    consumer = ExactCharField(max_length=100, blank=True)
+    attempt = models.BigIntegerField()
+    started_at = models.DateTimeField(db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_started_once", fields=["message_id", "queue", "consumer"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.queue or self.consumer} {self.message_id}"
+
+
 class AggregateCursor(models.Model):
     """The highest sequence that a consumer has applied for an aggregate. It is never pruned."""
 
@@ -65,6 +96,10 @@ class AggregateCursor(models.Model):
     # Whose aggregate it is. NULL if only direct receivers or earlier releases have used the row.
     source = OptionalExactCharField(
         _("source"), max_length=255, null=True, blank=True, editable=False
+    )
+    # Set by a reset, and in a new row. ``sequence`` does not count until the next message replaces it.
+    accepts_any_sequence = models.BooleanField(
+        _("accepts any sequence"), default=False, db_default=False, editable=False
     )
 
     class Meta:
@@ -79,6 +114,19 @@ class AggregateCursor(models.Model):
 
     def __str__(self) -> str:
         return f"{self.consumer} {self.aggregate_type} {self.sequence}"
+
+    @property
+    def highest(self) -> int | None:
+        """The sequence that a message must exceed, or None if any sequence is accepted."""
+        return None if self.accepts_any_sequence else self.sequence
+
+    def raise_to(self, sequence: int | None) -> bool:
+        """Take this sequence if it is higher, without saving, and return whether it was."""
+        if sequence is None or (self.highest is not None and sequence <= self.highest):
+            return False
+        self.sequence = sequence
+        self.accepts_any_sequence = False
+        return True
 
 
 class CallState(models.TextChoices):
@@ -131,6 +179,8 @@ class ExternalCall(models.Model):
     is_repeat_due = models.BooleanField(default=False, db_default=False, editable=False)
     # Set when find_call() has answered NOT_MADE. A failed request is then not made again.
     is_closed = models.BooleanField(default=False, db_default=False, editable=False)
+    # Whether the request took effect, but its outcome could not be stored and is still missing.
+    is_outcome_lost = models.BooleanField(default=False, db_default=False, editable=False)
 
     objects = ExternalCallQuerySet.as_manager()
 

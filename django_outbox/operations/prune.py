@@ -49,6 +49,8 @@ from django_outbox.models import (
     OutboxMessage,
     ProcessedMessage,
     RelayProcess,
+    Reply,
+    StartedAttempt,
     Status,
     StoredFailure,
     StoredResponse,
@@ -262,7 +264,13 @@ def prune(
         _forget(walks, visited)
     others = {
         name: counts.pop(name)
-        for name in (*prunable.expired_rows, "failures", "unsent_events")
+        for name in (
+            *prunable.expired_rows,
+            "failures",
+            "unsent_events",
+            "replies",
+            "started_attempts",
+        )
         if name in counts
     }
     return Pruned(
@@ -452,6 +460,8 @@ def _due_rows(
             yield _DueRows("consumer_processes", gone.order_by("id"))
         if uses_sql(database_for(alias).connection) and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
+        if uses_sql(database_for(alias).connection) and has_table(Reply, alias):
+            yield _DueRows("replies", Reply.objects.using(alias).unused().order_by("pk"))
         for name, expired in prunable.expired_rows.items():
             if (due := expired(alias)) is not None:
                 yield _DueRows(name, due)
@@ -461,6 +471,10 @@ def _due_rows(
         calls = ExternalCall.objects.using(alias).older_than(retention.processed)
         processed, calls = processed.order_by("processed_at"), calls.order_by("updated_at")
         yield _DueRows("processed", processed, column="processed_at", outboxes=outboxes)
+        if has_table(StartedAttempt, alias):  # Only crashes leave rows, so it needs no index.
+            attempts = StartedAttempt.objects.using(alias).order_by("started_at")
+            attempts = attempts.filter(started_at__lt=DatabaseNow() - retention.processed)
+            yield _DueRows("started_attempts", attempts, column="started_at", outboxes=outboxes)
         for state in (CallState.SUCCEEDED, CallState.FAILED):  # The index begins with the state.
             # Only its row has the key of a repeated request, which find_call() needs.
             due = calls.filter(state=state, repeats=0)

@@ -85,7 +85,9 @@ def test_only_the_selected_dead_deliveries_are_requeued_or_discarded(monkeypatch
     assert statuses("ledger") == ["pending", "pending", "pending", "dead"]
     assert to("ledger").first().attempts == 0
     run("outbox_dead_letters", "--discard", "--queue", "consumer:mail", "--all", "--reason", "old")
-    assert {each.last_error for each in to("mail").discarded()} == {"ValueError\ndiscarded: old"}
+    assert {each.error_and_reason for each in to("mail").discarded()} == {
+        "ValueError\ndiscarded: old"
+    }
     assert to("mail").discarded().count() == 4
     assert "outbox_dead_letters --requeue" in run("outbox_requeue", "--all")
 

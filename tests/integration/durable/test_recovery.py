@@ -58,7 +58,7 @@ def test_a_restored_call_has_no_error_and_can_be_cancelled(durable, pay, first):
 
 
 def test_a_note_that_an_earlier_release_has_left_does_not_prevent_cancelling(first):
-    OutboxMessage.objects.update(last_error="discarded: OPS-31")
+    OutboxMessage.objects.update(discard_reason="OPS-31")
     assert cancel_task(first.id)
 
 

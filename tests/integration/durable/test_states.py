@@ -196,7 +196,7 @@ def test_a_reason_restores_only_the_calls_that_were_last_discarded_for_it(operat
     assert restore("ops-1") == set(own)
     discard("fraud")
     assert not restore("price (tickets/OPS-1)")
-    failed = delivered(status="discarded", last_error="KeyError in a.py\ndiscarded: later")
+    failed = delivered(status="discarded", last_error="KeyError in a.py", discard_reason="later")
     assert restore("KeyError") == set(failed)
 
 
