@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import Any
 
-from django.db import router
+from django.db import router, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import AddField, AddIndex, AlterModelTable
+from django.db.migrations import AddField, AddIndex, AlterModelTable, CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -248,7 +249,7 @@ class ReplaceIndexBesideWriters(AddIndexBesideWriters):
 
 
 class AddMissingField(AddField):
-    """Add a field, unless an interrupted run has added it. MySQL and MariaDB cannot roll that back."""
+    """Add a column, unless an interrupted run has added it. MySQL and MariaDB cannot roll that back."""
 
     def database_forwards(
         self,
@@ -261,9 +262,32 @@ class AddMissingField(AddField):
         model = to_state.apps.get_model(app_label, self.model_name)
         if not self.allow_migrate_model(connection.alias, model):
             return
-        if not connection.features.can_rollback_ddl and not compat.collects_sql(schema_editor):
-            with connection.cursor() as cursor:
-                found = connection.introspection.get_table_description(cursor, model._meta.db_table)
-            if any(column.name == self.name for column in found):
-                return
-        super().database_forwards(app_label, schema_editor, from_state, to_state)
+        if not compat.collects_sql(schema_editor) and self.name in _columns_of(model, connection):
+            return
+        # SQLite copies the table with several statements.
+        is_copied = connection.vendor == "sqlite"
+        with transaction.atomic(connection.alias) if is_copied else nullcontext():
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+class CreateMissingModel(CreateModel):
+    """Create a table, unless an interrupted run has created it. It must take only one statement."""
+
+    def database_forwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        table = to_state.apps.get_model(app_label, self.name)._meta.db_table
+        tables = schema_editor.connection.introspection.table_names()
+        if compat.collects_sql(schema_editor) or table not in tables:
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+def _columns_of(model: Any, connection: BaseDatabaseWrapper) -> list[str]:
+    table = connection.ops.quote_name(model._meta.db_table)
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT * FROM {table} WHERE 1 = 0")
+        return [column[0] for column in cursor.description]

@@ -4,9 +4,9 @@ from typing import Any
 
 from django.db import migrations, models
 
-from django_outbox.databases import compat
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField
+from django_outbox.databases.migration_operations import CreateMissingModel
 
 #: For the first word of an old row's name, the new model and the old column of each of its fields.
 #: The other rows are turns, announcements and progress, which the workers store again as they start.
@@ -19,23 +19,6 @@ KEPT = {
         {"renewed_at": "sent_at", "own_consumers": "sent", "lost_consumers": "arrived"},
     ),
 }
-
-
-class CreateModelIfMissing(migrations.CreateModel):
-    """Create a table, unless an interrupted run has left it, as it can on MySQL and MariaDB.
-
-    The model must need only one statement, so it can have constraints but no further indexes.
-    """
-
-    def database_forwards(
-        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
-    ) -> None:
-        connection = schema_editor.connection
-        if not (connection.features.can_rollback_ddl or compat.collects_sql(schema_editor)):
-            table = to_state.apps.get_model(app_label, self.name)._meta.db_table
-            if table in connection.introspection.table_names():
-                return
-        super().database_forwards(app_label, schema_editor, from_state, to_state)
 
 
 def move_rows(apps: Any, schema_editor: Any) -> None:
@@ -60,7 +43,7 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="AnnouncedLane",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
@@ -81,7 +64,7 @@ class Migration(migrations.Migration):
                 ],
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="JobTurn",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
@@ -118,7 +101,7 @@ class Migration(migrations.Migration):
                 ],
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="KnownQueue",
             fields=[
                 ("queue", ExactCharField(max_length=255, primary_key=True, serialize=False)),
@@ -129,7 +112,7 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="QueueLease",
             fields=[
                 ("queue", ExactCharField(max_length=255, primary_key=True, serialize=False)),
@@ -142,7 +125,7 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="QueueProgress",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
@@ -161,7 +144,7 @@ class Migration(migrations.Migration):
                 ],
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="RecreatedQueue",
             fields=[
                 ("queue", ExactCharField(max_length=255, primary_key=True, serialize=False)),
@@ -172,7 +155,7 @@ class Migration(migrations.Migration):
                 "required_db_features": ("supports_expression_defaults",),
             },
         ),
-        CreateModelIfMissing(
+        CreateMissingModel(
             name="UncountedQueue",
             fields=[
                 ("queue", ExactCharField(max_length=255, primary_key=True, serialize=False)),

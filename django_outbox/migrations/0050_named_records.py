@@ -8,14 +8,14 @@ import sys
 from base64 import b64decode
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import nullcontext
 from typing import Any
 
-from django.db import migrations, models, transaction
+from django.db import migrations, models
 
-from django_outbox.databases import compat, database_for
+from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField
+from django_outbox.databases.migration_operations import AddMissingField, CreateMissingModel
 
 BATCH = 500
 #: Fewer dead letters are read at once, because each has a whole message.
@@ -28,43 +28,6 @@ TOOK_EFFECT = "the call took effect, and its outcome could not be stored"
 BEFORE_FIRST = -(2**63)
 #: How the ``consumer`` of an inbox row began if the row recorded an attempt, and the column for its rest.
 AT_WORK = {"at work from ": "queue", "at work: ": "consumer"}
-
-
-class AddMissingField(migrations.AddField):
-    """Add a column, unless an interrupted run has added it."""
-
-    def database_forwards(
-        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
-    ) -> None:
-        connection = schema_editor.connection
-        model = to_state.apps.get_model(app_label, self.model_name)
-        if not self.allow_migrate_model(connection.alias, model):
-            return
-        if not compat.collects_sql(schema_editor) and self.name in columns_of(model, connection):
-            return
-        # SQLite copies the table with several statements.
-        is_copied = connection.vendor == "sqlite"
-        with transaction.atomic(connection.alias) if is_copied else nullcontext():
-            super().database_forwards(app_label, schema_editor, from_state, to_state)
-
-
-class CreateMissingModel(migrations.CreateModel):
-    """Create a table, unless an interrupted run has created it. It must take only one statement."""
-
-    def database_forwards(
-        self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
-    ) -> None:
-        table = to_state.apps.get_model(app_label, self.name)._meta.db_table
-        tables = schema_editor.connection.introspection.table_names()
-        if compat.collects_sql(schema_editor) or table not in tables:
-            super().database_forwards(app_label, schema_editor, from_state, to_state)
-
-
-def columns_of(model: Any, connection: Any) -> list[str]:
-    table = connection.ops.quote_name(model._meta.db_table)
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT * FROM {table} WHERE 1 = 0")
-        return [column[0] for column in cursor.description]
 
 
 def rows_of(name: str, apps: Any, schema_editor: Any) -> Any:
