@@ -83,7 +83,7 @@ def test_the_daily_questions(sit_down, busy_day, width, monkeypatch):
     somebody.visit(address)
     expect(tabs).to_have_text(["0", "0", "0", "2", "0", "20", "1,000+"])
     page.get_by_role("link", name="Discarded").click()
-    delivered(NEWS, 4, status="discarded", last_error="discarded: unsubscribed")
+    delivered(NEWS, 4, status="discarded", discard_reason="unsubscribed")
     page.get_by_role("button", name="Restore all…").click()
     look("discards")
     carry_out("Only these…", "Restore", 1237)

@@ -77,7 +77,8 @@ def test_messages_are_discarded_and_keep_the_reason(browse):
     client = browse("view", "discard")
     confirm(client, "discard", ask(client, "discard", dead, pending, flying))
     assert statuses(dead, pending, flying) == [Status.DISCARDED] * 2 + [Status.PENDING]
-    assert dead.last_error == f"nack\ndiscarded: {REASON}"
+    assert dead.last_error == "nack"
+    assert dead.discard_reason == REASON
 
 
 @on_every_database

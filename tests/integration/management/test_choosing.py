@@ -52,7 +52,7 @@ def test_all_and_a_filter_contradict_each_other(database, name):
 def test_a_dry_run_says_how_many_and_of_what_and_changes_nothing(database, name):
     for status in (Status.DEAD, Status.PUBLISHED):
         for topic in ("invoice.paid", "invoice.issued", "invoice.issued", "audit.seen"):
-            stored(status, topic=topic, last_error="nack 17\ndiscarded: never mind")
+            stored(status, topic=topic, last_error="nack 17", discard_reason="never mind")
     before = list(OutboxMessage.objects.order_by("id").values())
     said = run(name, "--topic", "invoice.*", "--dry-run")
     assert "3 messages" in said
@@ -104,7 +104,7 @@ def test_only_what_is_dead_is_discarded_unless_pending_is_asked_for(database):
     assert statuses() == ["discarded", "pending"]
     run("outbox_discard", "--all", "--status", "pending", "--status", "dead", "--reason", "merged")
     assert statuses() == ["discarded", "discarded"]
-    assert OutboxMessage.objects.latest("id").last_error == "discarded: merged"
+    assert OutboxMessage.objects.latest("id").discard_reason == "merged"
 
 
 def test_published_messages_are_replayed(database):

@@ -30,13 +30,15 @@ def test_what_is_in_flight_or_settled_is_left_alone_and_counted(database):
 
 
 @on_every_database
-def test_the_reason_is_kept_below_the_last_error(database):
+def test_the_reason_is_kept_beside_the_last_error(database):
     dead, fresh = stored(Status.DEAD, last_error="nack"), stored()
     DISCARD.apply(every_message(), reason="customer\n was  merged")
     dead.refresh_from_db()
     fresh.refresh_from_db()
-    assert dead.last_error == "nack\ndiscarded: customer was merged"
-    assert fresh.last_error == "discarded: customer was merged"
+    assert dead.last_error == "nack"
+    assert dead.discard_reason == "customer was merged"
+    assert fresh.last_error == ""
+    assert fresh.discard_reason == "customer was merged"
 
 
 @on_every_database
