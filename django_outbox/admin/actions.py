@@ -41,6 +41,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.rows import chunks
+from django_outbox.deliveries import conditions
 from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import (
     AuditEntry,
@@ -61,11 +62,10 @@ from django_outbox.operations.messages.changes import (
     Changed,
 )
 from django_outbox.operations.messages.deliveries import applies_to
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.forgotten import ageing_warning, is_ageing
 from django_outbox.operations.messages.outcomes import (
-    MessageOutcome,
+    candidates_for,
     dead_letters,
     has_delivery,
     has_outcomes,
@@ -96,7 +96,7 @@ SECONDS = 1.5
 _PER_STEP = 20_000
 #: The most deliveries to spare that a confirmation form posts back.
 _SPARED = 50_000
-_WAITING = MessageOutcome.WAITING
+_WAITING = MessageState.WAITING
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +206,7 @@ class _Reach:
 
     def all_deliveries(self, messages: OutboxMessageQuerySet) -> QuerySet[Delivery]:
         """Return ``deliveries()`` for all matches of a filter, however many they are."""
-        rows = self.listed.outcome.candidates() if self.listed.outcome else None
+        rows = candidates_for(self.listed.outcome) if self.listed.outcome else None
         if rows is None:
             return Delivery.objects.using(messages.db).none()
         own = messages.filter(message_id=OuterRef("message_id"))
@@ -228,13 +228,13 @@ class _Reach:
             by_message[each.message_id].append(each)
         tab = self.listed.outcome
         if tab is None and self.action is RESTORE:
-            tab = MessageOutcome.DISCARDED
+            tab = MessageState.DISCARDED
         return [each.id for own in by_message.values() for each in listed_among(own, tab)]
 
     def _takes_delivery(self) -> Q:
         found = applies_to(self.action)
         if self.action is REQUEUE:  # A countdown is not a failure.
-            found &= ~Q(State.POSTPONED.condition, last_cause="")
+            found &= ~Q(conditions.POSTPONED, last_cause="")
         if self.listed.error and not self.is_ticked and self.spared is None:
             found &= self.listed.has_error()
         return found
@@ -550,7 +550,7 @@ def _replay_warnings(matches: Sequence[Match]) -> Iterator[str]:
 def _count_failed_elsewhere(chosen: Chosen, among: OutboxMessageQuerySet) -> int:
     if chosen.selection is None:
         return sum(map(len, failures_among(among.filter(pk__in=chosen.ids)).values()))
-    if chosen.selection.outcome is not MessageOutcome.DEAD:
+    if chosen.selection.outcome is not MessageState.DEAD:
         return 0
     own = chosen.selection.messages(among).filter(is_message_of_letter())
     with database_for(among.db).reading_many():

@@ -10,13 +10,12 @@ from functools import cache
 from typing import Any, Final
 from uuid import UUID
 
-from django.db.models import Case, QuerySet, TextChoices, When
+from django.db.models import Case, QuerySet, When
 from django.db.models.fields.json import KT
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
@@ -27,37 +26,28 @@ from django_outbox.models import DestinationKind, OutboxMessage, Status
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.messages.failed import Failure, failures_among
 from django_outbox.operations.messages.outcomes import (
-    MessageOutcome,
     has_outcomes,
     held_in_outbox,
     listed_among,
-    outcome_of,
 )
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.states import MessageState, state_of
-from django_outbox.operations.messages.story import Progress, reason_of
+from django_outbox.operations.messages.states import SUCCEEDED, MessageState, listed_state, state_of
+from django_outbox.operations.messages.story import reason_of
 from django_outbox.operations.messages.task_names import queue_in_topic, task_of
 from django_outbox.operations.monitoring.waits import due_since
 
-_SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
-#: The endings that have their own badge.
-_ENDINGS: Final = {
-    (MessageOutcome.DISCARDED, Cause.STOPPED): Progress.STOPPED,
-    (MessageOutcome.DISCARDED, Cause.EXPIRED): Progress.EXPIRED,
-    (MessageOutcome.HANDLED, Cause.EXPECTED): Progress.EXPECTED,
-}
-#: The name of the time that matters for each outcome, and the attribute of a delivery that has it.
+#: The name of the time that matters for each state, and the attribute of a delivery that has it.
 TIMES: Final = {
-    MessageOutcome.READY: (_("Due since"), "due_since"),
-    MessageOutcome.IN_FLIGHT: (_("Started"), "last_attempted_at"),
-    MessageOutcome.RETRYING: (_("Next attempt"), "available_at"),
-    MessageOutcome.SCHEDULED: (_("Due"), "available_at"),
-    MessageOutcome.BLOCKED: (_("Waiting since"), "created_at"),
-    MessageOutcome.PAUSED: (_("Waiting since"), "created_at"),
-    MessageOutcome.DEAD: (_("Dead since"), "finished_at"),
-    MessageOutcome.HANDLED: (_("Handled"), "finished_at"),
-    MessageOutcome.PUBLISHED: (_("Published"), "finished_at"),
-    MessageOutcome.DISCARDED: (_("Discarded"), "finished_at"),
+    MessageState.READY: (_("Due since"), "due_since"),
+    MessageState.IN_FLIGHT: (_("Started"), "last_attempted_at"),
+    MessageState.RETRYING: (_("Next attempt"), "available_at"),
+    MessageState.SCHEDULED: (_("Due"), "available_at"),
+    MessageState.BLOCKED: (_("Waiting since"), "created_at"),
+    MessageState.PAUSED: (_("Waiting since"), "created_at"),
+    MessageState.DEAD: (_("Dead since"), "finished_at"),
+    MessageState.HANDLED: (_("Handled"), "finished_at"),
+    MessageState.PUBLISHED: (_("Published"), "finished_at"),
+    MessageState.DISCARDED: (_("Discarded"), "finished_at"),
 }
 
 
@@ -65,12 +55,14 @@ TIMES: Final = {
 class Summary:
     """The progress of one message, or of one delivery."""
 
-    state: TextChoices
+    state: MessageState
     time_label: object
     at: datetime | None
     queue: str = ""
     attempts: int = 0
     errors: list[str] = field(default_factory=list)
+    is_of_delivery: bool = False
+    """Whether the state is that of a delivery, and not of the outbox row or a failure behind a broker."""
 
 
 def note_outcomes(messages: Iterable[OutboxMessage], listed: Selection | None = None) -> None:
@@ -80,7 +72,7 @@ def note_outcomes(messages: Iterable[OutboxMessage], listed: Selection | None = 
     and a summary describes only the consumers that match them.
     """
     listed = listed or Selection()
-    tab = None if listed.outcome in _SUCCEEDED else listed.outcome
+    tab = None if listed.outcome in SUCCEEDED else listed.outcome
     rows: list[Any] = list(messages)
     paused = read_pauses(outbox_alias()) if rows and has_outcomes() else Paused()
     published = [each.message_id for each in rows if each.status == Status.PUBLISHED]
@@ -92,26 +84,23 @@ def note_outcomes(messages: Iterable[OutboxMessage], listed: Selection | None = 
         own = listed_among(deliveries.get(message.message_id, []), tab)
         failed = on_brokers.get(message.message_id, [])
         if tab:  # Other failures behind a broker do not put a message into a tab.
-            failed = [each for each in failed if each.is_in_table and tab is MessageOutcome.DEAD]
+            failed = [each for each in failed if each.is_in_table and tab is MessageState.DEAD]
         queue, is_revoked = calls.get(message.pk, (queue_in_topic(message.topic), False))
         summary = _in_outbox(message)
-        has_succeeded = all(outcome_of(each) in _SUCCEEDED for each in own)
+        has_succeeded = all(listed_state(each) in SUCCEEDED for each in own)
         if failed and (has_succeeded or any(each.is_in_table for each in failed)):
-            summary.state = failed[0].progress
+            summary.state = failed[0].state
             summary.queue = failed[0].name if failed[0].is_in_table else ""
         elif own:
             own.sort(key=lambda each: (each.rank, not each.last_error))
-            summary = summary_of_delivery(own[0], outcome_of(own[0]))
+            summary = summary_of_delivery(own[0])
             queue = queue or queue_of(own[0].destination.kind, own[0].destination.name)
-            is_unhandled = own[0].destination.kind == DestinationKind.UNHANDLED
-            if is_unhandled and summary.state is MessageOutcome.READY:
-                summary.state = Progress.UNHANDLED
         elif is_revoked:
-            summary.state = Progress.REVOKED
+            summary.state = MessageState.REVOKED
         elif summary.state is MessageState.READY and message.topic in held:
             summary.state = MessageState.PAUSED
         elif message.kind == Kind.DURABLE_TASK and message.status == Status.PUBLISHED:
-            summary.state = Progress.UNKNOWN  # Its delivery has been pruned.
+            summary.state = MessageState.UNKNOWN  # Its delivery has been pruned.
         summary.queue = summary.queue or queue
         summary.errors = _errors(message, summary.state, own, failed)
         summary.attempts = (own[0] if own else message).attempts
@@ -124,14 +113,14 @@ def for_summary(deliveries: QuerySet[Any]) -> QuerySet[Any]:
     return annotated
 
 
-def summary_of_delivery(delivery: Any, outcome: MessageOutcome) -> Summary:
-    """Return the state, the time and the task queue of a delivery that has this outcome."""
-    label, column = TIMES[outcome]
-    state = _ENDINGS.get((outcome, delivery.last_cause), outcome)
+def summary_of_delivery(delivery: Any) -> Summary:
+    """Return the state, the time and the task queue of a delivery that ``state_of()`` accepts."""
+    label, column = TIMES[listed_state(delivery)]
+    state = MessageState.REVOKED if delivery.is_revoked else state_of(delivery)
     at = getattr(delivery, column)
     # An event that waits for a consumer has its topic in that column.
     queue = delivery.queue if delivery.queue != stored_queue(delivery.topic) else ""
-    return Summary(Progress.REVOKED if delivery.is_revoked else state, label, at, queue)
+    return Summary(state, label, at, queue, is_of_delivery=True)
 
 
 def queue_of_destination(kind: str, name: str) -> str:
@@ -169,7 +158,7 @@ def _durable_calls(keys: Collection[int]) -> dict[int, tuple[str, bool]]:
 
 def _in_outbox(message: OutboxMessage) -> Summary:
     if message.kind == Kind.RECEIVED:
-        return Summary(Progress.RECEIVED, _("Received"), message.created_at)
+        return Summary(MessageState.RECEIVED, _("Received"), message.created_at)
     match state := state_of(message):
         case MessageState.PUBLISHED:
             at = message.published_at
@@ -177,27 +166,27 @@ def _in_outbox(message: OutboxMessage) -> Summary:
             at = max(message.available_at, message.requeued_at or message.available_at)
         case _:
             return Summary(state, _("Enqueued"), message.created_at)
-    return Summary(state, TIMES[MessageOutcome(state.value)][0], at)
+    return Summary(state, TIMES[state][0], at)
 
 
 def _errors(
-    message: OutboxMessage, state: TextChoices, own: list[Any], failed: list[Failure]
+    message: OutboxMessage, state: MessageState, own: list[Any], failed: list[Failure]
 ) -> list[str]:
     """Return the last error of each consumer that has the row's state, or else that of the relay."""
     found = []
     for each in own:
-        its_state = summary_of_delivery(each, outcome_of(each)).state
-        reason = reason_of(each, is_retrying=its_state is MessageOutcome.RETRYING)
-        if reason and its_state not in _SUCCEEDED and its_state == state:
+        its_state = summary_of_delivery(each).state
+        reason = reason_of(each, is_retrying=its_state is MessageState.RETRYING)
+        if reason and its_state not in SUCCEEDED and its_state is state:
             found.append((each.destination.name, reason))
-    found += [(each.name, each.error) for each in failed if each.progress == state]
-    if found or (own and state not in _SUCCEEDED):
+    found += [(each.name, each.error) for each in failed if each.state == state]
+    if found or (own and state not in SUCCEEDED):
         return [error if task_of(message.topic) else f"{name}: {error}" for name, error in found]
     is_discarded = message.status == Status.DISCARDED
     return [message.error_and_reason if is_discarded else message.last_error]
 
 
-def shown_state(message: OutboxMessage) -> TextChoices:
+def shown_state(message: OutboxMessage) -> MessageState:
     """Return what ``note_outcomes()`` has found, or else the state of the outbox row."""
     summary: Summary | None = getattr(message, "summary", None)
     return summary.state if summary else state_of(message)
@@ -208,6 +197,6 @@ def badge(message: OutboxMessage) -> SafeString:
     return badge_of(shown_state(message))
 
 
-def badge_of(state: TextChoices) -> SafeString:
+def badge_of(state: MessageState) -> SafeString:
     """Return a state as HTML."""
     return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)

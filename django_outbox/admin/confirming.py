@@ -41,9 +41,9 @@ from django_outbox.operations.messages.forgotten import (
     forgotten_text,
     partly_text,
 )
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.replay_order import out_of_order_text
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
@@ -71,7 +71,7 @@ class AdminAction:
     effect: Promise
     done: Promise
     """The success message, with a placeholder for the number of changed messages."""
-    offered_on: frozenset[MessageOutcome]
+    offered_on: frozenset[MessageState]
     """The states for which a message's page and the list of messages offer the action."""
 
     @property
@@ -89,9 +89,9 @@ class AdminAction:
         """Whether the action keeps work from being done, so that its buttons are red."""
         return self.action is DISCARD
 
-    def is_offered_on(self, state: str | None) -> bool:
-        """Return whether the action is offered for messages with this state or outcome."""
-        return state is not None and MessageOutcome(str(state)) in self.offered_on
+    def is_offered_on(self, state: MessageState | None) -> bool:
+        """Return whether the action is offered for messages with this state."""
+        return state in self.offered_on
 
 
 ACTIONS: Final = {
@@ -106,7 +106,7 @@ ACTIONS: Final = {
                 " messages will fail again."
             ),
             ngettext_lazy("%d message requeued.", "%d messages requeued."),
-            frozenset({MessageOutcome.DEAD, MessageOutcome.RETRYING}),
+            frozenset({MessageState.DEAD, MessageState.RETRYING}),
         ),
         AdminAction(
             DISCARD,
@@ -116,7 +116,7 @@ ACTIONS: Final = {
                 " until it is pruned, unless it is a revoked call. The reason is stored with it."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
-            frozenset({MessageOutcome.DEAD, MessageOutcome.WAITING, *MessageOutcome.WAITING.parts}),
+            frozenset({MessageState.DEAD, MessageState.WAITING, *MessageState.WAITING.parts}),
         ),
         AdminAction(
             RESTORE,
@@ -128,7 +128,7 @@ ACTIONS: Final = {
                 " application stay discarded."
             ),
             ngettext_lazy("%d message restored.", "%d messages restored."),
-            frozenset({MessageOutcome.DISCARDED}),
+            frozenset({MessageState.DISCARDED}),
         ),
         AdminAction(
             REPLAY,
@@ -140,14 +140,14 @@ ACTIONS: Final = {
                 " are skipped."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
-            frozenset({MessageOutcome.PUBLISHED, MessageOutcome.HANDLED}),
+            frozenset({MessageState.PUBLISHED, MessageState.HANDLED}),
         ),
     )
 }
 
 
 def offered_actions(
-    admin: MessagesAdmin, request: HttpRequest, state: str | None
+    admin: MessagesAdmin, request: HttpRequest, state: MessageState | None
 ) -> list[AdminAction]:
     """Return the actions that the user may apply to messages in this state. None allows no action."""
     return [

@@ -24,7 +24,6 @@ from django_outbox.admin.queues import queue_rows
 from django_outbox.admin.rows import age, id_link, short_ids
 from django_outbox.admin.running_times import times_of
 from django_outbox.admin.steps import (
-    IN_OUTBOX,
     KINDS,
     Figure,
     Step,
@@ -59,7 +58,7 @@ from django_outbox.operations.monitoring.backlog import delivery_row
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
+from django_outbox.operations.monitoring.tallies import STATES, TASK
 from django_outbox.operations.pauses.status import recent_topics
 
 TITLE: Final = gettext_lazy("Consumers and tasks")
@@ -79,7 +78,8 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     queue = request.GET.get("queue", "")
     rows = queue_rows(stats, steps, links) if queue else []
     queues = [each for each in rows if (each.step.kind, each.step.name) == (QUEUE, queue)]
-    labels = {"": _("all"), "problems": _("with problems"), **LABELS}
+    of_states = {name: str(state.label) for name, state in STATES.items()}
+    labels = {"": _("all"), "problems": _("with problems"), **of_states}
     lists = {
         key: [each for each in _steps_in(key, steps) if text.casefold() in each.name.casefold()]
         for key in labels
@@ -237,7 +237,7 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
 def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: Step) -> list[Figure]:
     """Count a task's calls in the outbox that its own figures and lists do not include."""
     among, selections = admin.get_queryset(links.request), {}
-    for state, own in IN_OUTBOX.items():
+    for state, own in STATES.items():
         is_listed = task.has_deliveries and state in (*deliveries.WITH_OUTBOX, "blocked")
         if stats.counts[own].number and not is_listed:
             selections[state] = Selection(state=own, task=task.name)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.core.exceptions import BadRequest
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet, Value
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
@@ -26,7 +26,7 @@ from django_outbox.admin.badges import (
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import LetterForm, query_parameters, query_string
-from django_outbox.admin.steps import IN_OUTBOX, Step
+from django_outbox.admin.steps import Step
 from django_outbox.admin.tabs import Tab
 from django_outbox.causes import Cause
 from django_outbox.databases import outbox_alias
@@ -41,72 +41,54 @@ from django_outbox.operations.messages.delivery_lists import (
     DeliveryList,
     blockers_of,
 )
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
-from django_outbox.operations.messages.outcomes import MessageOutcome, has_delivery, has_outcomes
+from django_outbox.operations.messages.outcomes import has_delivery, has_outcomes, unpublished
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.states import MessageState, with_state
+from django_outbox.operations.messages.states import (
+    DELIVERY_STATES,
+    MessageState,
+    listed_state,
+    with_state,
+)
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import all_calls_of, task_of
 from django_outbox.operations.monitoring.blocking import among_deliveries
 from django_outbox.operations.monitoring.figures import COUNTED, Count
-from django_outbox.operations.monitoring.tallies import LABELS, TASK
+from django_outbox.operations.monitoring.tallies import TASK
 
 #: The number of deliveries on one page.
 PER_PAGE = 50
 #: The maximum number of groups of failures that are shown.
 _GROUPS: Final = 10
 
-STATE_LABELS: Final = {**LABELS, "handled": _("handled"), "discarded": _("discarded")}
-#: The list in which a delivery in each state appears, if that has another name than the state.
-_LISTED_AS: Final = {State.CLAIMED: "due", State.STARTED: "running", State.DONE: "handled"}
 #: The lists that offer each action, by the name of its permission.
 OFFERED_ON: Final = {
     "requeue": ("retrying", "postponed", "dead", "discarded"),
     "discard": ("due", "blocked", "retrying", "postponed", "paused", "dead"),
 }
+#: The lists in the order of their tabs.
 _MEANINGS: Final = {
     "due": _("These messages are ready, and wait for a process to take them."),
-    "running": _("These messages are being handled now."),
-    "blocked": _("These messages wait for an earlier message of their aggregate."),
+    "postponed": _("These messages are due later. They have not used an attempt."),
     "retrying": _(
         "These messages have failed or wait for an outage to end. They continue automatically."
     ),
-    "postponed": _("These messages are due later. They have not used an attempt."),
+    "blocked": _("These messages wait for an earlier message of their aggregate."),
     "paused": _("These messages wait until a pause ends."),
+    "running": _("These messages are being handled now."),
     "dead": _(
         "These messages will not be tried again unless you requeue them. Fix the cause first."
     ),
     "handled": _("These are the messages that were handled most recently."),
     "discarded": _("These messages were discarded, stopped or cancelled, or have expired."),
 }
-#: The lists in the order of their tabs, and the outcome of their deliveries.
-_OUTCOMES: Final = {
-    "due": MessageOutcome.READY,
-    "postponed": MessageOutcome.SCHEDULED,
-    "retrying": MessageOutcome.RETRYING,
-    "blocked": MessageOutcome.BLOCKED,
-    "paused": MessageOutcome.PAUSED,
-    "running": MessageOutcome.IN_FLIGHT,
-    "dead": MessageOutcome.DEAD,
-    "handled": MessageOutcome.HANDLED,
-    "discarded": MessageOutcome.DISCARDED,
-}
-#: The lists of a task that include its calls without a delivery, and the state of those calls.
-WITH_OUTBOX: Final = {
-    **{each: IN_OUTBOX[each] for each in ("due", "postponed", "paused")},
-    "discarded": MessageState.DISCARDED,
-}
+#: The lists of a task that include its calls without a delivery.
+WITH_OUTBOX: Final = ("due", "postponed", "paused", "discarded")
 
 
 def is_name(text: str) -> bool:
     """Return whether the text can be the name of a task, which is a part of a topic."""
     return 0 < len(text) <= 255 and form_problem(text) is None
-
-
-def listed_as(state: str) -> str:
-    """Return the name of the list that contains the deliveries in this ``State``."""
-    return _LISTED_AS.get(State(state), state)
 
 
 def actions_on(admin: MessagesAdmin, request: HttpRequest, state: str) -> list[str]:
@@ -151,17 +133,15 @@ class Blocker:
     """The delivery for which a blocked one waits."""
 
     delivery: Delivery
-    state: str
-    label: str
+    state: MessageState
     url: str
 
 
 def blockers(links: Links, deliveries: Sequence[Delivery]) -> dict[int, Blocker]:
     """Return what blocks each of these deliveries that is blocked, by its id."""
     return {
-        pk: Blocker(first, state, str(STATE_LABELS[state]), links.message(first.message_id))
+        pk: Blocker(first, listed_state(first), links.message(first.message_id))
         for pk, first in blockers_of(deliveries).items()
-        for state in [listed_as(first.state)]  # type: ignore[attr-defined]  # annotated
     }
 
 
@@ -184,7 +164,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     """
     request = links.request
     state = request.GET.get("state", "")
-    if state not in STATE_LABELS:
+    if state not in DELIVERY_STATES:
         order = ("retrying", "dead", "blocked", "paused", "running", "due", "postponed")
         state = next((each for each in order if step.number(each)), "handled")
     key = request.GET.get("fault", "") if state in FAILED else ""
@@ -209,7 +189,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     matching = [it for it in groups if key in ("", it.fault.key)]
     return {
         "state": state,
-        "state_label": STATE_LABELS[state],
+        "state_label": DELIVERY_STATES[state].label,
         "tabs": _tabs(admin, links, step, state),
         "meaning": _MEANINGS[state],
         "groups": groups[:_GROUPS],
@@ -222,11 +202,11 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "total": Count(
             sum(it.count.number for it in matching), any(it.count.is_estimate for it in matching)
         ),
-        "time_heading": TIMES[_OUTCOMES[state]][0],
+        "time_heading": TIMES[DELIVERY_STATES[state]][0],
         "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
         "lines": _lines(admin, links, step, state, found, rest[: PER_PAGE - len(found)]),
-        "message_filters": _filters(step, WITH_OUTBOX[state].value) if uses_messages else "",
-        "backlog_filters": _filters(step, MessageOutcome.WAITING)
+        "message_filters": _filters(step, DELIVERY_STATES[state]) if uses_messages else "",
+        "backlog_filters": _filters(step, MessageState.WAITING)
         if _has_backlog(step) and admin.may(request, "discard")
         else "",
         "previous_page": number - 1,
@@ -242,11 +222,9 @@ def _calls_in_outbox(
     """Return a task's calls in this list that have no delivery, or None if it cannot have any."""
     if not _has_calls(step) or state not in WITH_OUTBOX:
         return None
-    selection = replace(_calls_of(step), state=WITH_OUTBOX[state])
+    selection = replace(_calls_of(step), state=DELIVERY_STATES[state])
     calls = _calls_of(step).messages(admin.get_queryset(request))
-    rows = (
-        MessageOutcome(WITH_OUTBOX[state].value).unpublished(calls).order_by(*selection.index_order)
-    )
+    rows = unpublished(DELIVERY_STATES[state], calls).order_by(*selection.index_order)
     if state == "discarded":  # A cancelled call may have a delivery, which is already listed.
         rows = rows.filter(~has_delivery(Q()))
     return with_state(rows)
@@ -258,13 +236,13 @@ def _tabs(admin: MessagesAdmin, links: Links, step: Step, current: str) -> list[
     return [
         Tab(
             state,
-            STATE_LABELS[state],
+            DELIVERY_STATES[state].label,
             links.consumer(step.kind, step.name, state),
             known.get(state, Count(0)),
             state == current,
             _MEANINGS[state],
         )
-        for state in _OUTCOMES
+        for state in _MEANINGS
     ]
 
 
@@ -293,7 +271,9 @@ def _lines(
     events = events_of(admin, links.request, (each.message_id for each in found))
     queue = "" if _has_calls(step) else queue_of_destination(step.kind, step.name)
     # In the list's own query, the database could compute these annotations for the whole backlog.
-    details = for_summary(Delivery.objects.using(outbox_alias())).in_bulk([it.pk for it in found])
+    rows = for_summary(Delivery.objects.using(outbox_alias())).select_related("destination")
+    rows = rows.annotate(rank=Value(DELIVERY_STATES[state].rank))
+    details = rows.in_bulk([it.pk for it in found])
     note_outcomes(calls)
 
     def line(row: Any, event: OutboxMessage | None, summary: Summary) -> dict[str, Any]:
@@ -310,7 +290,7 @@ def _lines(
         }
 
     return [
-        line(it, events.get(it.message_id), summary_of_delivery(details[it.pk], _OUTCOMES[state]))
+        line(it, events.get(it.message_id), summary_of_delivery(details[it.pk]))
         | {
             "fault": Fault.parse(it.fault),
             "blocker": blocking.get(it.pk),
@@ -339,8 +319,8 @@ def _calls_of(step: Step) -> Selection:
     return Selection(task=step.name)
 
 
-def _filters(step: Step, outcome: str) -> str:
-    return query_string(replace(_calls_of(step), outcome=MessageOutcome(outcome)))
+def _filters(step: Step, outcome: MessageState) -> str:
+    return query_string(replace(_calls_of(step), outcome=outcome))
 
 
 def _has_backlog(step: Step) -> bool:
@@ -364,7 +344,7 @@ def _groups(
         if each.fault.error or state != "due":
             yield _Group(
                 state,
-                str(LABELS[state]),
+                str(DELIVERY_STATES[state].label),
                 each.fault,
                 Count(each.number, is_sample),
                 links.consumer(step.kind, step.name, state, **query, fault=each.fault.key),

@@ -28,7 +28,7 @@ from django_outbox.admin.confirming import (
     consent_in,
     parts_of,
 )
-from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, events_of, filters_in, visible
+from django_outbox.admin.deliveries import OFFERED_ON, events_of, filters_in, visible
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_parameters
 from django_outbox.admin.rows import aggregate_of
@@ -45,6 +45,7 @@ from django_outbox.operations.messages.deliveries import applies_to
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.states import DELIVERY_STATES
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
@@ -200,7 +201,10 @@ class DeliveryFlow(Flow[Chosen]):
         named = list(with_fault(first).order_by("id"))
         seen.parts = [(KINDS[chosen.kind], shown_name(chosen.name))]
         if not chosen.ids:
-            seen.parts += [(_("State"), STATE_LABELS[chosen.state]), *parts_of(chosen.filters)]
+            seen.parts += [
+                (_("State"), DELIVERY_STATES[chosen.state].label),
+                *parts_of(chosen.filters),
+            ]
             seen.narrow = chosen.of_discard
             if chosen.fault and named:
                 seen.context["fault"] = Fault.parse(named[0].fault)

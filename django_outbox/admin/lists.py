@@ -29,9 +29,9 @@ from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.dead_letters.table import end_handled
 from django_outbox.operations.messages.counts import MessageCounter
-from django_outbox.operations.messages.outcomes import MessageOutcome, has_outcomes
+from django_outbox.operations.messages.outcomes import OUTCOMES, has_outcomes
 from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
-from django_outbox.operations.messages.states import MessageState, with_state
+from django_outbox.operations.messages.states import OUTBOX_STATES, MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 
 if TYPE_CHECKING:
@@ -76,7 +76,9 @@ def _row_field() -> forms.IntegerField:
 class FilterForm(forms.Form):
     """The filters in the message list's query string. Times are in the current time zone."""
 
-    state = forms.ChoiceField(required=False, choices=[("", ""), *MessageOutcome.choices])
+    state = forms.ChoiceField(
+        required=False, choices=[("", ""), *((it.value, it.label) for it in OUTCOMES)]
+    )
     outbox = forms.BooleanField(required=False)
     """Whether ``state`` and ``error`` apply only to the outbox row, and not to its deliveries."""
     undo = forms.BooleanField(required=False)
@@ -126,13 +128,13 @@ class FilterForm(forms.Form):
             return None
         clean = defaultdict(str, self.cleaned_data)  # A subclass may lack fields.
         aggregate_type, aggregate_id = split_aggregate(clean["aggregate"])
-        state = clean["state"]
+        state = MessageState(clean["state"]) if clean["state"] else None
         follows = "outbox" in self.fields and not clean["outbox"] and has_outcomes()
-        if state and not follows and state not in MessageState.values:
+        if state and not follows and state not in OUTBOX_STATES:
             return None
         return Selection(
-            state=MessageState(state) if state and not follows else None,
-            outcome=MessageOutcome(state) if state and follows else None,
+            state=None if follows else state,
+            outcome=state if follows else None,
             with_delivery_errors=follows and bool(clean["error"]),
             is_for_undo=bool(clean["undo"]),
             task=clean["task"],
@@ -386,7 +388,8 @@ class MessageList(ChangeList):
             count = counts.get(selections[state])
             if state is None:
                 return Tab("all", _("all"), links[state], count, is_current)
-            return Tab(state.value, state.label, links[state], count, is_current, state.meaning)
+            meaning = state.meaning if has_outcomes() else state.meaning_in_outbox
+            return Tab(state.value, state.label, links[state], count, is_current, meaning)
 
         self.tabs = [tab(each, is_current=each == self._current_tab) for each in main]
         self.finer_states = [tab(each, is_current=each == shown) for each in finer]

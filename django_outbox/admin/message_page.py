@@ -44,9 +44,10 @@ from django_outbox.operations.diagnoses.one_message import outages_of
 from django_outbox.operations.diagnoses.receiving import advice_for_unhandled
 from django_outbox.operations.messages.causation import cause_of, caused_by
 from django_outbox.operations.messages.changes import RESTORE
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import (
+    SUCCEEDED,
+    WORST_FIRST,
     MessageState,
     blocked_by,
     is_postponed,
@@ -54,7 +55,7 @@ from django_outbox.operations.messages.states import (
     waiting_behind,
     with_state,
 )
-from django_outbox.operations.messages.story import Progress, Receiver, Story, as_received, story_of
+from django_outbox.operations.messages.story import Receiver, Story, as_received, story_of
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.tenants import bound_to_outbox
 
@@ -140,12 +141,12 @@ def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[Timeline
             continue  # It has the state of the message itself.
         name = task if task and each.runs_tasks else name_of(each)
         failure = each.failure
-        has_failed = each.progress in (Progress.DEAD, Progress.EXPECTED)
-        if failure is not None and failure.exception and each.progress != Progress.DEAD:
+        has_failed = each.state in (MessageState.DEAD, MessageState.EXPECTED)
+        if failure is not None and failure.exception and each.state != MessageState.DEAD:
             title = _("Failed: %(name)s") % {"name": name}
             yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
         if each.at is not None and (each.is_done or has_failed):
-            label = _("failed") if each.progress == Progress.DEAD else str(each.progress.label)
+            label = _("failed") if each.state == MessageState.DEAD else str(each.state.label)
             title = f"{capfirst(label)}: {name}"
             yield TimelineEntry(each.at, title, kind="bad" if has_failed else "good")
 
@@ -193,8 +194,6 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
         case MessageState.READY | MessageState.RETRYING:
             detail = _("for %(time)s") % {"time": in_words(clock - due)}
             yield TimelineEntry(due, _("Due"), detail)
-        case MessageState.PUBLISHED | MessageState.DEAD:
-            pass
 
 
 # The detail page of a message: its timeline, its masked payload and the message that blocks it.
@@ -203,26 +202,26 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 _POSTPONED = gettext_lazy("Will be tried again when due or requeued. No attempt was counted.")
 _OF_A_TASK = {
-    Progress.WAITING: gettext_lazy("The task waits for a worker."),
-    Progress.PAUSED: gettext_lazy("The task waits until a pause ends."),
-    Progress.RUNNING: gettext_lazy("The task is running."),
-    Progress.RETRYING: gettext_lazy("The task will be tried after a failure or an outage."),
-    Progress.POSTPONED: _POSTPONED,
-    Progress.HANDLED: gettext_lazy("The task has succeeded."),
-    Progress.EXPECTED: gettext_lazy(
+    MessageState.READY: gettext_lazy("The task waits for a worker."),
+    MessageState.PAUSED: gettext_lazy("The task waits until a pause ends."),
+    MessageState.IN_FLIGHT: gettext_lazy("The task is running."),
+    MessageState.RETRYING: gettext_lazy("The task will be tried after a failure or an outage."),
+    MessageState.SCHEDULED: _POSTPONED,
+    MessageState.HANDLED: gettext_lazy("The task has succeeded."),
+    MessageState.EXPECTED: gettext_lazy(
         "The task has failed with an exception in its throws, so it is no dead letter."
     ),
-    Progress.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
-    Progress.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
-    Progress.STOPPED: gettext_lazy("An operator has stopped the task."),
-    Progress.EXPIRED: gettext_lazy("The task has expired, because it did not start in time."),
-    Progress.BLOCKED: gettext_lazy("The task waits for another task with the same lock."),
-    Progress.DISCARDED: gettext_lazy("The task will not run again."),
+    MessageState.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
+    MessageState.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
+    MessageState.STOPPED: gettext_lazy("An operator has stopped the task."),
+    MessageState.EXPIRED: gettext_lazy("The task has expired, because it did not start in time."),
+    MessageState.BLOCKED: gettext_lazy("The task waits for another task with the same lock."),
+    MessageState.DISCARDED: gettext_lazy("The task will not run again."),
 }
 _OF_A_DURABLE_TASK = {
-    Progress.HANDLED: gettext_lazy("The task has succeeded, or has ended itself with Ignore."),
-    Progress.RETRYING: gettext_lazy("The task waits for a retry."),
-    Progress.BLOCKED: gettext_lazy("The task waits for an earlier call with its order header."),
+    MessageState.HANDLED: gettext_lazy("The task has succeeded, or has ended itself with Ignore."),
+    MessageState.RETRYING: gettext_lazy("The task waits for a retry."),
+    MessageState.BLOCKED: gettext_lazy("The task waits for an earlier call with its order header."),
 }
 
 
@@ -260,44 +259,42 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
     """
     state = state_of(message)
     if state is not MessageState.PUBLISHED:
-        if shown_state(message) is Progress.REVOKED:
+        if shown_state(message) is MessageState.REVOKED:
             return badge(message), _("The application has revoked the call.")
         if shown_state(message) is MessageState.PAUSED:
-            return badge(message), MessageOutcome.PAUSED.meaning
-        return badge(message), _POSTPONED if is_postponed(message) else state.meaning
+            return badge(message), MessageState.PAUSED.meaning
+        return badge(message), _POSTPONED if is_postponed(message) else state.meaning_in_outbox
     if task_of(message.topic):
         for each in story.receivers:
-            if each.runs_tasks and each.progress in _OF_A_TASK:
+            if each.runs_tasks and each.state in _OF_A_TASK:
                 # A Django task's stored result can know more than a finished delivery.
                 is_open = each.delivery and not each.delivery.finished_at
-                is_revoked = shown_state(message) is Progress.REVOKED
-                top = badge(message) if is_open or is_revoked else badge_of(each.progress)
+                is_revoked = shown_state(message) is MessageState.REVOKED
+                top = badge(message) if is_open or is_revoked else badge_of(each.state)
                 return top, _outcome_of_task(message, each)
     shown = shown_state(message)
-    if shown is Progress.UNHANDLED:
+    if shown is MessageState.UNHANDLED:
         return badge(message), _("No consumer handles the event's topic, so it waits for one.")
-    if shown is Progress.RECEIVED:
+    if shown is MessageState.RECEIVED:
         return badge(message), _(
             "The event has no deliveries. They were pruned, or no consumer has handled its topic."
         )
-    if isinstance(shown, MessageOutcome) and shown not in (
-        MessageOutcome.HANDLED,
-        MessageOutcome.PUBLISHED,
-    ):
+    is_of_delivery = message.summary.is_of_delivery  # type: ignore[attr-defined]  # set by note_outcomes()
+    if is_of_delivery and shown in WORST_FIRST and shown not in SUCCEEDED:
         return badge(message), shown.meaning
-    reached = {each.progress for each in story.receivers}
+    reached = {each.state for each in story.receivers}
     if any(row.status == DeadLetterStatus.DEAD for _queue, row in story.dead_letters):
-        reached.add(Progress.DEAD)
-    for progress in (Progress.DEAD, Progress.RETRYING, Progress.BLOCKED):
-        if progress in reached:
-            return badge_of(progress), _("The message has left the outbox, but is not finished.")
-    return badge(message), shown.meaning if isinstance(shown, MessageOutcome) else state.meaning
+        reached.add(MessageState.DEAD)
+    for unfinished in (MessageState.DEAD, MessageState.RETRYING, MessageState.BLOCKED):
+        if unfinished in reached:
+            return badge_of(unfinished), _("The message has left the outbox, but is not finished.")
+    return badge(message), shown.meaning if shown is MessageState.HANDLED else state.meaning
 
 
 def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
     """Return the sentence that says how far a task has got."""
     if not runner.is_durable:
-        return _OF_A_TASK[runner.progress]
+        return _OF_A_TASK[runner.state]
     stage = stage_of(Work(message, runner.delivery))
     if stage is Stage.WITHDRAWN and not was_cancelled(message):
         return _("The call was revoked, and will not run again.")
@@ -305,7 +302,7 @@ def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
         return _("The call has failed, and the application has revoked it.")
     if stage is Stage.INTERRUPTED:
         return _("The call was interrupted, and may have had its effect.")
-    return {**_OF_A_TASK, **_OF_A_DURABLE_TASK}[runner.progress]
+    return {**_OF_A_TASK, **_OF_A_DURABLE_TASK}[runner.state]
 
 
 def _message_page(
@@ -343,11 +340,11 @@ def _message_page(
     chain = Selection(correlation_id=message.correlation_id or event_id)
     top, meaning = _headline(message, story)
     outages = outages_of(message, story, among.db)
-    if outages and shown_state(message) in ("ready", "retrying"):
+    if outages and shown_state(message) in (MessageState.READY, MessageState.RETRYING):
         meaning = _("Waits for an outage to end.")
-    is_unhandled = any(each.progress is Progress.UNHANDLED for each in story.receivers)
-    of_topic = Selection(outcome=MessageOutcome.WAITING, topics=(topic,))
-    states = {each.receiver.progress for each in told["causes"]}
+    is_unhandled = any(each.state is MessageState.UNHANDLED for each in story.receivers)
+    of_topic = Selection(outcome=MessageState.WAITING, topics=(topic,))
+    states = {each.receiver.state for each in told["causes"]}
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
     is_hidden = is_personal or told["has_traceback"] or can_see_call
     context = {

@@ -22,6 +22,7 @@ from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.states import SUCCEEDED
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
@@ -131,7 +132,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         location = {} if action_location is None else {"action_location": action_location}
         actions = super().get_actions(request, **location)
         listed = selection_in(request.GET.urlencode())
-        if listed and listed.outcome and listed.outcome.in_outbox:
+        if listed and listed.outcome and listed.outcome not in SUCCEEDED:
             actions.pop("replay_selected", None)
         return actions
 

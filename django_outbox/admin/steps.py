@@ -39,7 +39,6 @@ from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE,
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.status import collect_status, status_of_destinations
 from django_outbox.operations.monitoring.tallies import (
-    LABELS,
     STATES,
     TASK,
     Tallies,
@@ -57,16 +56,6 @@ KINDS: Final = {
     PUBLISHER: _("Forwarding to"),
 }
 _OTHER_KINDS: Final = {OUTBOX: "", "outgoing": _("Outgoing"), LETTERS: _("Dead-letter queue")}
-#: The state of outbox messages that corresponds to each state of deliveries.
-IN_OUTBOX: Final = {
-    "due": MessageState.READY,
-    "running": MessageState.IN_FLIGHT,
-    "blocked": MessageState.BLOCKED,
-    "retrying": MessageState.RETRYING,
-    "postponed": MessageState.SCHEDULED,
-    "paused": MessageState.PAUSED,
-    "dead": MessageState.DEAD,
-}
 #: A step with this many messages is listed early, even before it has a problem.
 _MANY: Final = 100
 _OF_THE_OUTBOX: Final = ("dead", "too_old", "retrying", "blocked")
@@ -85,7 +74,7 @@ class Figure:
     @property
     def label(self) -> str:
         """Return the state's name in the current language."""
-        return str(LABELS[self.state])
+        return str(STATES[self.state].label)
 
     @property
     def number(self) -> int:
@@ -301,7 +290,7 @@ def _outbox(stats: Stats, links: Links) -> Step:
     url = links.page("changelist")
     figures = {
         state: Figure(state, stats.counts[own], url + query_string(Selection(state=own)))
-        for state, own in IN_OUTBOX.items()
+        for state, own in STATES.items()
     }
     row = FlowRow(kind=OUTBOX, name="", oldest=stats.oldest_due or timedelta(0))
     relays = links.model("django_outbox.relayprocess")
@@ -438,7 +427,7 @@ def _url_of_total(state: str, steps: Sequence[Step], links: Links) -> str:
     if only and filled[0].kind != OUTBOX:
         return only
     if filled and all(_is_listed_alike(each, steps) for each in filled):
-        return links.page("changelist", state=IN_OUTBOX[state].value)
+        return links.page("changelist", state=STATES[state].value)
     return links.page("consumers", state=state)
 
 

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.confirming import AdminAction
-from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as, may_stop
+from django_outbox.admin.deliveries import Blocker, actions_on, blockers, may_stop
 from django_outbox.admin.delivery_actions import action_for
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
@@ -31,7 +31,8 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import outline
 from django_outbox.operations.diagnoses import Button
-from django_outbox.operations.messages.story import Progress, Receiver, Story
+from django_outbox.operations.messages.states import MessageState, listed_state
+from django_outbox.operations.messages.story import Receiver, Story
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.stopping import outcome_of
@@ -47,18 +48,19 @@ _KINDS = {
 }
 #: The states that can explain why a message is not finished, starting with the most urgent.
 _CAUSES = (
-    Progress.DEAD,
-    Progress.RETRYING,
-    Progress.POSTPONED,
-    Progress.BLOCKED,
-    Progress.PAUSED,
-    Progress.UNHANDLED,
-    Progress.RUNNING,
-    Progress.WAITING,
-    Progress.STOPPED,
-    Progress.EXPIRED,
-    Progress.DISCARDED,
-    Progress.EXPECTED,
+    MessageState.DEAD,
+    MessageState.RETRYING,
+    MessageState.SCHEDULED,
+    MessageState.BLOCKED,
+    MessageState.PAUSED,
+    MessageState.UNHANDLED,
+    MessageState.IN_FLIGHT,
+    MessageState.READY,
+    MessageState.WAITING,
+    MessageState.STOPPED,
+    MessageState.EXPIRED,
+    MessageState.DISCARDED,
+    MessageState.EXPECTED,
 )
 #: The most consumers that are shown above the payload.
 _ABOVE = 4
@@ -155,7 +157,7 @@ def story_context(
         "causes": causes,
         "other_receivers": lines[len(causes) :],
         "has_more_receivers": story.is_cut,
-        "has_unknown": any(each.progress == Progress.UNKNOWN for each in story.receivers),
+        "has_unknown": any(each.state == MessageState.UNKNOWN for each in story.receivers),
         "has_consumers": any(each.kind == "consumer" for each in story.receivers),
         "dead_letters": letters,
         "open_letters": [each for each in letters if each[1].status == DeadLetterStatus.DEAD],
@@ -168,7 +170,7 @@ def _has_own_state(receiver: Receiver) -> bool:
     """Return whether more is known of the receiver than the outbox row says."""
     if receiver.delivery or receiver.failure:
         return True
-    is_implied = receiver.progress in (Progress.WAITING, Progress.PAUSED)
+    is_implied = receiver.state in (MessageState.WAITING, MessageState.PAUSED)
     return receiver.kind != "publisher" and not is_implied
 
 
@@ -180,8 +182,8 @@ def _is_default_publisher(receiver: Receiver) -> bool:
 def _urgency(line: ShownReceiver) -> int:
     """Return the position of the line's state in ``_CAUSES``, or the end if it explains nothing."""
     receiver = line.receiver
-    if receiver.progress in _CAUSES and _has_own_state(receiver):
-        return _CAUSES.index(receiver.progress)
+    if receiver.state in _CAUSES and _has_own_state(receiver):
+        return _CAUSES.index(receiver.state)
     return len(_CAUSES)
 
 
@@ -214,12 +216,12 @@ def _shown(
         page = Button("", "django_outbox_webhooks.endpoint", "change", (receiver.destination,))
         url = links.button(page)
     elif delivery is not None and kind in KINDS:
-        state = listed_as(delivery.state)  # type: ignore[attr-defined]  # annotated
+        state = listed_state(delivery).delivery_name
         url = links.consumer(kind, name)
     elif kind == TASK or (kind == "consumer" and any(it.name == name for it in all_consumers())):
         url = links.consumer(kind, name)
     failure = shown_failure(row, revealed=revealed) if row and row.exception else None
-    is_failing = receiver.progress in (Progress.RETRYING, Progress.DEAD)
+    is_failing = receiver.state in (MessageState.RETRYING, MessageState.DEAD)
     # The advice for an ordinary exception only says where to find its traceback.
     is_plain = failure is not None and receiver.cause == Cause.RAISED
     repeats = (

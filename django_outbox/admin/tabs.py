@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from django_outbox.operations.messages.outcomes import MessageOutcome, has_outcomes
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.outcomes import has_outcomes
+from django_outbox.operations.messages.states import OUTBOX_STATES, MessageState
 from django_outbox.operations.monitoring.figures import Count
 
 #: The state of a tab of the list of messages. None stands for all messages.
-TabState = MessageOutcome | MessageState | None
+TabState = MessageState | None
 #: These states are offered only while something is in them.
 _RARE: Final = ("blocked", "paused", "other_kind")
 
@@ -44,11 +44,11 @@ def message_tabs() -> dict[TabState, list[TabState]]:
         others = ("in_flight", "dead", "handled", "published", "discarded")
         return {
             None: [],
-            MessageOutcome.WAITING: [*map(MessageOutcome, waiting)],
-            **{MessageOutcome(each): [] for each in others},
+            MessageState.WAITING: [*map(MessageState, waiting)],
+            **{MessageState(each): [] for each in others},
         }
     main = ("ready", "retrying", "in_flight", "dead", "published", "discarded")
     return {
-        None: [each for each in MessageState if each not in main],
+        None: [each for each in OUTBOX_STATES if each not in main],
         **{MessageState(each): [] for each in main},
     }

@@ -30,8 +30,8 @@ from django_outbox.models import AuditEntry, AuditOutcome, OutboxMessage
 from django_outbox.operations.audit import audited
 from django_outbox.operations.messages.changes import Action, Changed
 from django_outbox.operations.messages.forgotten import discarded_text, forgotten_text, partly_text
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.replay_order import out_of_order_text
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Preview, Selected
 from django_outbox.operations.selected.ids import unmatched_among
@@ -142,7 +142,7 @@ class ActionCommand(OutboxCommand):
             self.say(unmatched_lines(unmatched, self.hint_for))
         return has_matched
 
-    def hint_for(self, outcome: MessageOutcome) -> str:
+    def hint_for(self, outcome: MessageState) -> str:
         """Return how to select an id that has this outcome, or "" if no option does."""
         return ""
 

@@ -25,9 +25,9 @@ from django_outbox.models import Destination, Status
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action
 from django_outbox.operations.messages.deliveries import consumer_named, option_value
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.pasted import readings
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import (
     consumer_of_task,
     declared_durable_tasks,
@@ -94,12 +94,12 @@ class ChangingCommand(ActionCommand):
             raise CommandError("--status discarded cannot be combined with another status.")
         return RESTORE
 
-    def hint_for(self, outcome: MessageOutcome) -> str:
+    def hint_for(self, outcome: MessageState) -> str:
         statuses = self.options["status"] or [Status.DEAD]
-        if outcome in MessageOutcome.WAITING.parts and Status.PENDING not in statuses:
+        if outcome in MessageState.WAITING.parts and Status.PENDING not in statuses:
             return "For work that waits, add --status pending."
         can_restore = Status.DISCARDED in self.action.statuses
-        if outcome is MessageOutcome.DISCARDED and can_restore and Status.DISCARDED not in statuses:
+        if outcome is MessageState.DISCARDED and can_restore and Status.DISCARDED not in statuses:
             return "To restore it, add --status discarded."
         return ""
 

@@ -23,8 +23,13 @@ from django_outbox.operations.diagnoses.one_message import outages_of
 from django_outbox.operations.messages.pasted import unwrapped
 from django_outbox.operations.messages.received_ids import with_event_id
 from django_outbox.operations.messages.selection import Selection, every_message
-from django_outbox.operations.messages.states import MessageState, state_of, with_state
-from django_outbox.operations.messages.story import Progress, Receiver, story_of
+from django_outbox.operations.messages.states import (
+    DELIVERY_STATES,
+    MessageState,
+    state_of,
+    with_state,
+)
+from django_outbox.operations.messages.story import Receiver, story_of
 from django_outbox.operations.monitoring.outboxes import unreadable
 from django_outbox.operations.selected.ids import short_id_in, with_calls_of_tasks
 from django_outbox.tenants import bound_to_outbox
@@ -95,7 +100,7 @@ def _as_json(row: OutboxMessage, alias: str) -> dict[str, Any]:
         "topic": row.topic,
         "source": row.source,
         "created_at": _time(row.created_at),
-        "outbox_state": str(Progress.RECEIVED if row.kind == Kind.RECEIVED else state_of(row)),
+        "outbox_state": str(MessageState.RECEIVED if row.kind == Kind.RECEIVED else state_of(row)),
         "error": row.error_and_reason,
         "outages": [f"{it.summary} {it.details}".strip() for it in outages_of(row, story, alias)],
         "receivers": [_receiver_as_json(each) for each in story.receivers],
@@ -106,10 +111,12 @@ def _as_json(row: OutboxMessage, alias: str) -> dict[str, Any]:
 
 def _receiver_as_json(receiver: Receiver) -> dict[str, Any]:
     is_webhook = receiver.kind == "webhook"
+    # This output calls a due delivery "waiting", like a message that has yet to reach the receiver.
+    state = MessageState.WAITING if receiver.state is MessageState.READY else receiver.state
     return {
         "kind": receiver.kind,
         "name": str(receiver.destination) if is_webhook else receiver.name,
-        "state": receiver.progress.value,
+        "state": state.delivery_name,
         "attempts": receiver.attempts,
         "at": _time(receiver.at),
         "due_at": _time(receiver.due_at),
@@ -147,7 +154,7 @@ def state_lines(message: dict[str, Any]) -> Iterator[str]:
 
 
 def _label(state: str) -> str:
-    return str(dict([*MessageState.choices, *Progress.choices])[state])
+    return str((DELIVERY_STATES.get(state) or MessageState(state)).label)
 
 
 def _shown(time: str) -> str:

@@ -14,13 +14,14 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries import placeholders
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.models import Delivery
-from django_outbox.operations.messages.outcomes import MessageOutcome, outcomes_of
+from django_outbox.operations.messages.outcomes import outcomes_of
+from django_outbox.operations.messages.states import MessageState
 
 #: The maximum number of ids that get their own line.
 _LISTED: Final = 10
 
 
-def unmatched_lines(ids: Sequence[UUID], hint: Callable[[MessageOutcome], str]) -> Iterator[str]:
+def unmatched_lines(ids: Sequence[UUID], hint: Callable[[MessageState], str]) -> Iterator[str]:
     """Yield a line with the state of each message, followed by the ``hint`` for that state."""
     # A broker's dead letters can be changed without a database.
     with suppress(DatabaseError, ImproperlyConfigured):

@@ -24,6 +24,7 @@ from django_outbox.consumers.registry import (
     is_registered,
 )
 from django_outbox.databases import alias_for
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
     routed_consumers,
     store_destinations,
@@ -55,7 +56,6 @@ from django_outbox.models import (
     StoredFailure,
 )
 from django_outbox.operations.messages.changes import id_chunks
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.sequences import merge_consumer
 from django_outbox.operations.stored_consumers import Stored, add, compared, remove, remove_patterns
@@ -185,7 +185,7 @@ def _refuse_running(source: Stored, kept: str) -> None:
 
 
 def _refuse_leased(stored: Stored) -> None:
-    if stored.deliveries.filter(State.CLAIMED.condition | State.STARTED.condition).exists():
+    if stored.deliveries.filter(conditions.CLAIMED | conditions.STARTED).exists():
         raise MergeRefused(
             f"A handler of {stored.destination.name!r} is still running. Try again when it has finished,"
             " or when the lease of its killed worker has ended."

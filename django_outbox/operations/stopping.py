@@ -24,6 +24,7 @@ from django_outbox.consumers.inbox import inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.registry import Mode, consumer_named
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.errors import is_locked_file
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
@@ -31,7 +32,6 @@ from django_outbox.messages.routing import Kind
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import Delivery, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.selected.ids import full_id
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
@@ -169,7 +169,7 @@ def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
     if consumer is not None:
         found = [each for each in found if each.destination.name == consumer]
     elif len(found) > 1:
-        found = list(rows.filter(State.STARTED.condition))
+        found = list(rows.filter(conditions.STARTED))
     if len(found) != 1:
         raise StopRefused(f"Name one of the consumers of the message {wanted}: {names}.")
     return found[0]

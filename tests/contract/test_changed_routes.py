@@ -16,7 +16,8 @@ from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_cons
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import Delivery, OutboxMessage, UnsentEvent
 from django_outbox.operations.diagnoses import Level, diagnose
-from django_outbox.operations.messages.story import Progress, story_of
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.producer import Event
@@ -92,7 +93,7 @@ def test_an_event_waits_for_a_relay_that_knows_its_new_publisher(release):
     release("a", "b")
     assert problems() == {("relay_outdated", "b", Level.INFO)}
     story = story_of(OutboxMessage.objects.order_by("id").first(), outbox_alias())
-    assert [each.progress for each in story.receivers if each.name == "b"] == [Progress.WAITING]
+    assert [each.state for each in story.receivers if each.name == "b"] == [MessageState.WAITING]
     age_unsent_events(HOUR)
     assert problems() == {("relay_outdated", "b", Level.ERROR)}
 

@@ -17,6 +17,7 @@ from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.registry import all_consumers, isolated_registry
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.loading import messages_of
@@ -27,8 +28,13 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownSchemaVersion
 from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage, Pause, Status
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.messages.delivery_states import State
-from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.states import (
+    DELIVERY_STATES,
+    deliveries_in,
+    delivery_rank,
+    state_of,
+    with_state,
+)
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
@@ -119,23 +125,24 @@ def test_each_delivery_is_in_exactly_one_state():
     Delivery.objects.filter(id=claimed[7].id).update(is_paused=True)
 
     rows = Delivery.objects.order_by("id")
-    expected = [
-        "done",
+    names = [
+        "handled",
         "dead",
         "retrying",
         "postponed",
-        "started",
+        "running",
         "discarded",
-        "claimed",
+        "due",
         "paused",
         "due",
         "blocked",
     ]
-    assert list(rows.values_list(State.among(*State), flat=True)) == expected
-    assert [rows.filter(each.condition).count() for each in State] == [1] * len(State)
-
-
-# Locks.
+    loaded = rows.annotate(rank=delivery_rank()).select_related("destination")
+    assert [state_of(each).delivery_name for each in loaded] == names
+    for name, state in DELIVERY_STATES.items():
+        assert list(rows.filter(deliveries_in(state))) == [
+            each for each, its_name in zip(loaded, names, strict=True) if its_name == name
+        ]
 
 
 @on_postgresql_and_mysql
@@ -151,7 +158,7 @@ def test_a_paused_delivery_that_is_locked_during_a_resume_becomes_due_after_the_
         assert booked() == []
         assert Pause.objects.exists()
     Relay().drain()
-    assert Delivery.objects.filter(State.DUE.condition).count() == 1
+    assert Delivery.objects.filter(conditions.DUE).count() == 1
     assert not Pause.objects.exists()
 
 
@@ -230,7 +237,7 @@ def test_a_delivery_is_due_again_if_the_transaction_that_acknowledged_it_rolls_b
                 assert source.ack_in_transaction([item], "default")
                 raise IntegrityError
             source.release([item])
-        assert Delivery.objects.filter(State.DUE.condition).count() == 1
+        assert Delivery.objects.filter(conditions.DUE).count() == 1
 
 
 @on_every_database
@@ -297,8 +304,8 @@ def test_a_delivery_that_waits_for_newer_code_is_shown_as_postponed_and_not_as_f
     consume()
     assert counted == []
     story = story_of(with_state(OutboxMessage.objects.all()).get(), "default")
-    consumers = [(each.name, each.progress) for each in story.receivers if each.kind == "consumer"]
-    assert consumers == [("ledger", "postponed")]
+    consumers = [(each.name, each.state) for each in story.receivers if each.kind == "consumer"]
+    assert consumers == [("ledger", "scheduled")]
 
 
 @on_every_database
@@ -390,7 +397,7 @@ def test_an_operator_discards_a_waiting_delivery_but_not_a_running_one():
     first, _ = send(1, 2, aggregate="a")
     consume("--max-messages", "1")
     assert "Discarded 1 delivery" in run(*DISCARD, "--id", first.message_id, "--reason", "OPS-1")
-    assert "discarded: OPS-1" in Delivery.objects.discarded().get().last_error
+    assert Delivery.objects.discarded().get().discard_reason == "OPS-1"
     assert OutboxMessage.objects.published().count() == 2
 
     store_for().start(claim())

@@ -131,7 +131,7 @@ def test_the_admin_finds_a_received_event_and_tells_its_story(shop, browse, even
         page = search(client, text)
         assert page.context["message"].event_id == str(event_id)
     [line] = page.context["receivers"]
-    assert (line.name, line.receiver.progress) == ("ledger", "dead")
+    assert (line.name, line.receiver.state) == ("ledger", "dead")
     assert line.receiver.failure is not None
     assert [each.title for each in page.context["timeline"]] == ["Received", "Failed: ledger"]
     for listed in (search(client, "/billing"), client.get(page.context["aggregate_link"])):
@@ -150,7 +150,7 @@ def test_after_its_deliveries_are_pruned_an_event_is_not_shown_as_published(shop
     client = browse("view", "view_processedmessage")
     page = search(client, "order 7")
     assert "outbox-received" in page.context["badge"]
-    assert [each.receiver.progress for each in page.context["receivers"]] == ["handled"]
+    assert [each.receiver.state for each in page.context["receivers"]] == ["handled"]
     assert page.context["caused"].messages == [reply]
     assert search(client, reply.message_id).context["cause"][0].event_id == "order 7"
     assert client.get(f"{LIST}?state=published").context["cl"].result_count == 0

@@ -17,8 +17,8 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.diagnoses.one_message import outages_of
-from django_outbox.operations.messages.outcomes import MessageOutcome
-from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.outcomes import with_outcome
+from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
@@ -339,8 +339,8 @@ def test_a_delivery_that_waits_for_its_broker_is_retrying_and_names_the_outage(b
     put(1)
     Relay().drain()
     messages = OutboxMessage.objects.all()
-    assert MessageOutcome.RETRYING.messages(messages).exists()
-    assert not MessageOutcome.SCHEDULED.messages(messages).exists()
+    assert with_outcome(MessageState.RETRYING, messages).exists()
+    assert not with_outcome(MessageState.SCHEDULED, messages).exists()
     RelayProcess.objects.create(name="host:1", breakers={"a": {}, "b": {}})
     row = with_state(messages).get()
     outages = outages_of(row, story_of(row, messages.db), messages.db)

@@ -4,8 +4,8 @@ import re
 
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
-from django_outbox.operations.messages.outcomes import MessageOutcome
-from django_outbox.operations.messages.story import Progress
+from django_outbox.operations.messages.outcomes import OUTCOMES
+from django_outbox.operations.messages.states import MessageState
 from tests.support.pages import section
 
 
@@ -26,6 +26,11 @@ def test_the_manual_has_the_rule_of_every_action_in_every_stage():
 def test_the_states_have_the_labels_of_the_admin():
     rows = rows_in(section("recovery.md", "Find a message"))
     listed = {label for states, _ in rows for label in re.findall(r"\*(.+?)\*", states)}
-    outcomes = set(MessageOutcome) - {MessageOutcome.WAITING, MessageOutcome.OTHER_KIND}
-    badges = [Progress.UNHANDLED, Progress.STOPPED, Progress.EXPIRED, Progress.REVOKED]
+    outcomes = set(OUTCOMES) - {MessageState.WAITING, MessageState.OTHER_KIND}
+    badges = [
+        MessageState.UNHANDLED,
+        MessageState.STOPPED,
+        MessageState.EXPIRED,
+        MessageState.REVOKED,
+    ]
     assert listed == {str(each.label) for each in [*outcomes, *badges]}

@@ -29,7 +29,7 @@ from django_outbox.operations.diagnoses import diagnose, headline, overdue
 from django_outbox.operations.diagnoses.merging import Problem, by_cause
 from django_outbox.operations.diagnoses.publishing import advice_in_outbox
 from django_outbox.operations.diagnoses.workers import affected_by
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import OUTBOX_STATES, MessageState
 from django_outbox.operations.monitoring.backlog import delivery_row
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
@@ -37,7 +37,7 @@ from django_outbox.operations.monitoring.outboxes import left_out, left_out_note
 from django_outbox.operations.monitoring.queue_table import stored_queues
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK, with_all_calls
+from django_outbox.operations.monitoring.tallies import STATES, TASK, with_all_calls
 from django_outbox.operations.monitoring.waiting_events import with_events_in_outbox
 from django_outbox.runtime.visiting import read_each
 
@@ -276,13 +276,15 @@ def _oldest_due(stats: Stats) -> str:
 
 def _in_outbox(stats: Stats) -> str:
     finished = (MessageState.PUBLISHED, MessageState.DISCARDED)
-    return _listed({it.label: stats.counts[it] for it in MessageState if it not in finished})
+    return _listed({it.label: stats.counts[it] for it in OUTBOX_STATES if it not in finished})
 
 
 def _in_deliveries(stats: Stats) -> str:
     # The calls of a task are also counted for the consumer that runs it.
     own = [each for each in stats.tallies.values() if each.kind != TASK]
-    return _listed({LABELS[state]: _sum(each[state].count for each in own) for state in STATES})
+    return _listed(
+        {STATES[state].label: _sum(each[state].count for each in own) for state in STATES}
+    )
 
 
 def _in_queues(stats: Stats) -> str:
@@ -366,8 +368,8 @@ def _counts(stats: Stats) -> Iterator[str]:
     yield ""
     if stats.tallies:
         yield "In the outbox, before any consumer or task"
-    for state in MessageState:
-        yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning}"
+    for state in OUTBOX_STATES:
+        yield f"{stats.counts[state]!s:>14}  {state.label:<10}  {state.meaning_in_outbox}"
 
 
 def _failures(stats: Stats, problems: Sequence[Problem]) -> Iterator[str]:
@@ -475,7 +477,7 @@ def _queues(stats: Stats) -> Iterator[str]:
         if (events := each.tally("due", CONSUMER).count).number:
             yield f"    events among the due: {events}"
         counts = {it: each.tally(it).count for it in ("retrying", "blocked", "postponed", "paused")}
-        if held := _listed({LABELS[it]: count for it, count in counts.items()}):
+        if held := _listed({STATES[it].label: count for it, count in counts.items()}):
             yield from _wrapped(f"also waiting: {held}", 4)
         yield from _wrapped(f"workers: {', '.join(sorted(each.workers)) or 'none'}", 4)
 
@@ -495,7 +497,7 @@ def _deliveries(stats: Stats) -> Iterator[str]:
         yield from _wrapped(f"{each.kind} {each.name}", 2)
         for state, tally in used:
             age = in_words(tally.oldest or timedelta(0))
-            yield f"{tally.count!s:>14}  {LABELS[state]!s:<10}  the oldest for {age}"
+            yield f"{tally.count!s:>14}  {STATES[state].label!s:<10}  the oldest for {age}"
 
 
 def _consumers(stats: Stats) -> Iterator[str]:

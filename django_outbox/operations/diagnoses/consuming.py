@@ -28,7 +28,7 @@ from django_outbox.operations.diagnoses.publishing import (
     with_waiting_events,
 )
 from django_outbox.operations.diagnoses.routes import former_publisher
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
@@ -369,8 +369,12 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def _has_just_failed(cohort: Cohort) -> bool:
-    has_failed = cohort.state is not State.DONE and bool(cohort.cause and cohort.attempts)
+    has_failed = cohort.state is not MessageState.HANDLED and bool(cohort.cause and cohort.attempts)
     return has_failed and cohort.since_last_attempt < timedelta(minutes=2)
+
+
+def _is_unclaimed(cohort: Cohort) -> bool:
+    return cohort.state is MessageState.READY and not cohort.is_leased
 
 
 def _task_with_most(row: FlowRow, stats: Stats, matches: Callable[[Cohort], bool]) -> str:
@@ -473,7 +477,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary %= {"name": row.name, "time": in_words(stuck_for)}
         else:
             continue
-        if task := _task_with_most(row, stats, lambda each: each.state is State.DUE):
+        if task := _task_with_most(row, stats, _is_unclaimed):
             summary += " " + _("The task '%s' has the most due calls.") % task
         advice = _(
             "Check whether a handler hangs or fails. Otherwise, make it faster or start more consumers."
@@ -550,7 +554,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             queue = f"{row.kind}:{row.name}"
             own = stats.tallies.get((CONSUMER, row.name)) if row.kind == CONSUMER else None
             found += [
-                (row.name, queue, it["dead"].count, it.cause_of(State.DEAD), it)
+                (row.name, queue, it["dead"].count, it.cause_of(MessageState.DEAD), it)
                 for it in (_by_task(stats, own) if own else ())
             ] or [(row.name, queue, row.dead, row.dead_cause, None)]
     for name, queue, count, cause, tallies in sorted(found, key=lambda each: -each[2].number):
@@ -568,7 +572,9 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             worst = max(tasks, key=lambda each: each["dead"].count.number)
             summary = _("Tasks have %(number)s dead letters, and '%(name)s' has %(own)s of them.")
             words |= {"name": worst.name, "own": worst["dead"].count}
-        dead = [each for each in (worst.cohorts if worst else ()) if each.state is State.DEAD]
+        dead = [
+            each for each in (worst.cohorts if worst else ()) if each.state is MessageState.DEAD
+        ]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         problem = Diagnosis(
             "dead_letters",

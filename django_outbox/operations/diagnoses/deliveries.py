@@ -24,13 +24,12 @@ from django_outbox.messages.task_kinds import task_kind
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import (
     MANY_ATTEMPTS,
-    STATES,
     TASK,
     WAITING,
     Cohort,
@@ -39,8 +38,7 @@ from django_outbox.operations.monitoring.tallies import (
 
 #: A consumer that has succeeded within this time is judged by the rates in its heartbeats.
 _RECENTLY: Final = timedelta(minutes=1)
-_ACTIVE: Final = (*WAITING, State.STARTED)
-_NAMES: Final = {state: name for name, state in STATES.items()} | {State.CLAIMED: "due"}
+_ACTIVE: Final = (*WAITING, MessageState.IN_FLIGHT)
 _NONE: Final = timedelta(0)
 
 
@@ -66,7 +64,7 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
             "topic": example.topic,
             "attempts": example.attempts,
         }
-        if cohort.state is State.STARTED or cohort.was_interrupted:
+        if cohort.state is MessageState.IN_FLIGHT or cohort.was_interrupted:
             words = {"handler": _handler_of(tallies), "worker": example.worker}
             details += " " + _("Handler: %(handler)s, in the worker %(worker)s.") % words
         if error := example.error.partition("\n")[0]:
@@ -75,7 +73,7 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
         "details": details,
         "consumer": tallies.consumer,
         "task": tallies.name if is_task else "",
-        "state": "" if tallies.queue else _NAMES[cohort.state],
+        "state": "" if tallies.queue else cohort.state.delivery_name,
         "message": example.message_id if example and isinstance(example.message_id, UUID) else None,
     }
 
@@ -117,16 +115,16 @@ def _count(tallies: Tallies, cohorts: Iterable[Cohort]) -> Count:
 
 def wait_for_worker(tallies: Tallies) -> timedelta:
     """Return how long the oldest delivery has waited that a worker could handle now."""
-    states = [State.DUE, State.CLAIMED]
+    states = [MessageState.READY]
     # A delivery stays blocked after its predecessor has finished, until a worker notices that.
-    if not any(each.is_blocking or each.state is State.PAUSED for each in tallies.cohorts):
-        states.append(State.BLOCKED)
+    if not any(each.is_blocking or each.state is MessageState.PAUSED for each in tallies.cohorts):
+        states.append(MessageState.BLOCKED)
     return tallies.tally(lambda each: each.state in states).oldest or _NONE
 
 
 def _is_killer(cohort: Cohort) -> bool:
     """Return whether at least two attempts have ended, and none of them with a result."""
-    ended = cohort.attempts - (cohort.state is State.STARTED)
+    ended = cohort.attempts - (cohort.state is MessageState.IN_FLIGHT)
     return cohort.state in _ACTIVE and cohort.was_interrupted and not cohort.cause and ended >= 2
 
 
@@ -150,7 +148,8 @@ def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def call_interrupted(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each durable task with a call whose worker has died, and that no keeper has settled."""
     for tallies in _handlers(stats):
-        found = [it for it in tallies.cohorts if it.state is State.DUE and it.was_interrupted]
+        due = (it for it in tallies.cohorts if it.state is MessageState.READY and not it.is_leased)
+        found = [it for it in due if it.was_interrupted]
         if tallies.is_durable and (cohort := _first_tried(found)):
             count = _count(tallies, found)
             summary = ngettext(
@@ -170,20 +169,22 @@ def _has_failed(cohort: Cohort) -> bool:
     is_waiting = cohort.cause in (Cause.HANDLER_POSTPONED, Cause.SERVICE_DOWN)
     if cohort.is_unknown or is_waiting or _is_killer(cohort):
         return False
-    if cohort.state is State.STARTED:  # A requeued delivery keeps its cause, but not its attempts.
+    if cohort.state is MessageState.IN_FLIGHT:
+        # A requeued delivery keeps its cause, but not its attempts.
         return bool(cohort.cause) and cohort.attempts > 1
-    if cohort.state in (State.DUE, State.CLAIMED):
+    if cohort.state is MessageState.READY:
         return bool(cohort.cause) and cohort.attempts > 0
     # The outage of a database or a key provider counts no attempt.
-    return cohort.state is State.RETRYING or (
-        cohort.state is State.POSTPONED and bool(cohort.cause)
+    return cohort.state is MessageState.RETRYING or (
+        cohort.state is MessageState.SCHEDULED and bool(cohort.cause)
     )
 
 
 def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
     """Return whether the handler has succeeded within the last minute, or since its last failure."""
     within = max(min(each.since_last_attempt for each in failed), _RECENTLY)
-    if any(e.state is State.DONE and e.since_last_attempt < within for e in tallies.cohorts):
+    handled = (each for each in tallies.cohorts if each.state is MessageState.HANDLED)
+    if any(each.since_last_attempt < within for each in handled):
         return True
     # Only the latest done deliveries were read, and they may all belong to busier consumers.
     # On a broker, no done messages are known, and the rates of all tasks are counted together.
@@ -198,7 +199,8 @@ def _without_success(stats: Stats, tallies: Tallies) -> list[Cohort]:
     if tallies.is_durable:  # The task has asked for these retries itself.
         failed = [each for each in failed if each.cause != Cause.RAISED]
     attempts = sum(
-        each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
+        each.number * max(each.attempts - (each.state is MessageState.IN_FLIGHT), 1)
+        for each in failed
     )
     return [] if attempts < MANY_ATTEMPTS or _succeeds(stats, tallies, failed) else failed
 
@@ -262,7 +264,7 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     If later messages of its aggregate wait for it, their waiting time decides instead.
     """
     for tallies in _handlers(stats):
-        running = [each for each in tallies.cohorts if each.state is State.STARTED]
+        running = [each for each in tallies.cohorts if each.state is MessageState.IN_FLIGHT]
         if not running:
             continue
         cohort = max(running, key=lambda each: min(each.age, _blocked_for(stats, tallies, each)))
@@ -311,7 +313,11 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             for each in tallies.cohorts
             if each.is_blocking
             and not each.is_unknown
-            and (each.state is State.DEAD or _has_failed(each) or (is_free and _is_postponed(each)))
+            and (
+                each.state is MessageState.DEAD
+                or _has_failed(each)
+                or (is_free and _is_postponed(each))
+            )
         ]
         cohort = max(blockers, key=lambda each: _blocked_for(stats, tallies, each), default=None)
         if cohort is None or (waited := _blocked_for(stats, tallies, cohort)) <= limits.lag:
@@ -323,7 +329,7 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary = _("Tasks have waited for %(time)s for a lock that '%(name)s' holds.")
             summary %= {"name": tallies.name, "time": in_words(waited)}
         advice = _("Retry or discard the earlier message. The others then follow.")
-        if cohort.state is State.DEAD:
+        if cohort.state is MessageState.DEAD:
             advice = _(
                 "The earlier message is dead. Requeue or discard it. The others then follow."
             )

@@ -17,8 +17,8 @@ from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.absence import fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.missing_events import advice_for, summary_of
 from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow, ReaderSeen
 from django_outbox.operations.monitoring.received import is_waiting
@@ -259,7 +259,7 @@ def events_unhandled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " %s --status pending --topic TOPIC."
             ) % shlex.quote(f"{each.kind}:{each.name}")
             advice = f"{advice_for_unhandled(names)} {discard}"
-            selection = Selection(outcome=MessageOutcome.WAITING, topics=names)
+            selection = Selection(outcome=MessageState.WAITING, topics=names)
             button = Button(_("View the events"), selection=selection)
         time = in_words(waiting.oldest or timedelta(0))
         summary %= {"name": each.name, "number": waiting.count, "time": time}

@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK
 
@@ -59,7 +59,7 @@ def _running_handler(holder: VacuumHolder, stats: Stats) -> str:
         (cohort.age, tallies.kind != TASK, tallies.name)
         for tallies in (*stats.tallies.values(), *stats.reported)
         for cohort in tallies.cohorts
-        if cohort.state is State.STARTED and cohort.age >= holder.age - _TOLERANCE
+        if cohort.state is MessageState.IN_FLIGHT and cohort.age >= holder.age - _TOLERANCE
     ]
     return min(running)[2] if running else ""
 

@@ -25,14 +25,15 @@ from django_outbox.models import (
 from django_outbox.models.paused import read_pauses
 from django_outbox.operations.dead_letters.queues import uses_table
 from django_outbox.operations.messages.outcomes import (
-    MessageOutcome,
+    candidates_for,
     dead_letters,
     has_outcomes,
     held_in_outbox,
     is_message_of_letter,
+    outbox_states,
 )
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import SUCCEEDED, MessageState
 from django_outbox.operations.messages.task_names import calls_task
 from django_outbox.operations.monitoring.figures import Count
 
@@ -132,27 +133,27 @@ class MessageCounter:
         if outcome is None:
             yield from self._in_outbox(selection)
             return
-        if outcome is MessageOutcome.WAITING:
+        if outcome is MessageState.WAITING:
             yield from self._in_outbox(replace(selection, statuses=frozenset({Status.PENDING})))
-        elif outcome.in_outbox:
-            yield from self._in_outbox(replace(selection, state=outcome.in_outbox[0]))
-        if outcome is MessageOutcome.PAUSED and self._has_pauses():  # Some are not parked yet.
+        elif outcome not in SUCCEEDED:
+            yield from self._in_outbox(replace(selection, state=outcome))
+        if outcome is MessageState.PAUSED and self._has_pauses():  # Some are not parked yet.
             yield from self._in_outbox(replace(selection, state=MessageState.READY))
         published = replace(selection, state=MessageState.PUBLISHED)
-        deliveries = outcome.candidates()
+        deliveries = candidates_for(outcome)
         if deliveries is None or published.sources(self._among):
             yield from self._in_outbox(published)
             return
-        if outcome.in_outbox[0].status is Status.PENDING:
+        if outbox_states(outcome)[0].status is Status.PENDING:
             if not self._has_large_backlog:
                 deliveries = deliveries.filter(
                     calls_task(selection.task) if selection.task else Q()
                 )
-            elif outcome not in (MessageOutcome.WAITING, MessageOutcome.READY):
+            elif outcome not in (MessageState.WAITING, MessageState.READY):
                 yield None
                 return
         yield _Source(deliveries)
-        if outcome is MessageOutcome.DEAD:
+        if outcome is MessageState.DEAD:
             yield _Source(dead_letters())
 
     def _in_outbox(self, selection: Selection) -> Iterator[_Source]:

@@ -10,6 +10,7 @@ from django.db.models import OuterRef, Q, QuerySet
 from django_outbox.consumers.inbox import remember, remembered
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.bounded import has_none
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import is_discardable, is_waiting_for_retry
 from django_outbox.deliveries.recovery.rules import may
@@ -17,7 +18,6 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import consumer_or_default
 from django_outbox.operations.messages.loading import in_parts
 
@@ -58,9 +58,7 @@ def applies_to(action: Action) -> Q:
         return is_discardable()
     allowed = may(action.verb, Delivery)
     # A requeue would not change a delivery that is already due, or is blocked or paused.
-    return (
-        allowed if action is RESTORE else allowed & (State.DEAD.condition | is_waiting_for_retry())
-    )
+    return allowed if action is RESTORE else allowed & (conditions.DEAD | is_waiting_for_retry())
 
 
 def recall_successes(rows: QuerySet[Delivery]) -> None:

@@ -16,16 +16,17 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment, as_parameter
+from django_outbox.deliveries import conditions
 from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.models import Delivery, Status
 from django_outbox.models.deliveries import LANE_ORDER
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.faults import with_fault
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import delivery_rank
 from django_outbox.operations.monitoring.tallies import STATES, deliveries_of
 
 #: The lists of finished deliveries, which are not counted, by the names that URLs use.
-FINISHED: Final = {"handled": State.DONE, "discarded": State.DISCARDED}
+FINISHED: Final = {"handled": conditions.DONE, "discarded": conditions.DISCARDED}
 #: The states whose deliveries are grouped by their failure. A retry that is due counts as due.
 FAILED: Final = ("retrying", "dead", "due")
 #: How many retrying or due deliveries are inspected to group their failures.
@@ -58,14 +59,14 @@ class DeliveryList:
     kind: str
     name: str
     state: str
-    """A key of ``STATES`` or ``FINISHED``, or an empty string for all states."""
+    """A key of ``DELIVERY_STATES``, or an empty string for all states."""
     filters: Selection = field(default_factory=Selection)
 
     def rows(self) -> QuerySet[Delivery]:
         """Return the deliveries in this state that match the filters, unordered."""
         rows = deliveries_of(self.kind, self.name, self.state if self.state in STATES else None)
         if self.state in FINISHED:
-            rows = rows.filter(FINISHED[self.state].condition)
+            rows = rows.filter(FINISHED[self.state])
         return filtered(rows, self.filters)
 
     def in_order(self) -> QuerySet[Delivery]:
@@ -87,8 +88,8 @@ class DeliveryList:
 def _oldest_searched(alias: str) -> dict[str, datetime | None]:
     """Return where the search ends for each list in ``FINISHED``, or None if it reads all deliveries."""
     queries = []
-    for state in FINISHED.values():
-        latest = Delivery.objects.using(alias).filter(state.condition).order_by("-finished_at")
+    for condition in FINISHED.values():
+        latest = Delivery.objects.using(alias).filter(condition).order_by("-finished_at")
         last = latest.values("finished_at")[SEARCHED : SEARCHED + 1]
         queries.append(ScalarQuery(last, is_value=True))
     _now, *times = database_for(alias).scalars(queries)
@@ -102,7 +103,7 @@ def _oldest_searched(alias: str) -> dict[str, datetime | None]:
 def blockers_of(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:
     """Map the id of each blocked delivery to the delivery that its aggregate is waiting for.
 
-    That one is annotated with its ``state``. A delivery is left out if the one before it has just
+    That one is annotated with its ``rank``. A delivery is left out if the one before it has just
     finished.
     """
     blocked = [each for each in deliveries if each.status == Status.BLOCKED]
@@ -114,7 +115,7 @@ def blockers_of(deliveries: Iterable[Delivery]) -> dict[int, Delivery]:
         ordering_key__in={each.ordering_key for each in blocked},
     )
     found: dict[int, Delivery] = {}
-    for first in candidates.annotate(state=State.among(*State)).order_by("id"):
+    for first in candidates.annotate(rank=delivery_rank()).order_by("id"):
         for each in blocked:
             is_same = (each.destination_id, each.ordering_key) == (
                 first.destination_id,

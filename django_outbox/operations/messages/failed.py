@@ -35,13 +35,13 @@ from django_outbox.models import (
     StoredFailure,
 )
 from django_outbox.operations.inbox_retention import is_in_cache
-from django_outbox.operations.messages.story import Progress
+from django_outbox.operations.messages.states import MessageState
 
 
 class Failure(NamedTuple):
     """A consumer or queue at which a message is dead or waits for a retry."""
 
-    progress: Progress
+    state: MessageState
     name: str
     error: str
     is_in_table: bool = False
@@ -79,8 +79,8 @@ def _at_endpoints(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
     rows = Delivery.objects.using(outbox_alias()).filter(failed, message_id__in=ids)
     rows = rows.exclude(destination__kind__in=DestinationKind.values)
     for message_id, status in rows.values_list("message_id", "status").distinct():
-        progress = Progress.DEAD if status == Status.DEAD else Progress.RETRYING
-        yield message_id, Failure(progress, _("webhook"), str(progress.label))
+        state = MessageState.DEAD if status == Status.DEAD else MessageState.RETRYING
+        yield message_id, Failure(state, _("webhook"), str(state.label))
 
 
 def _deliveries(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
@@ -103,7 +103,7 @@ def _on_brokers(ids: Mapping[UUID, UUID]) -> Iterator[tuple[UUID, Failure]]:
             if each.status == DeadLetterStatus.DEAD:
                 yield (
                     each.message_id,
-                    Failure(Progress.DEAD, each.original_queue, each.reason, is_in_table=True),
+                    Failure(MessageState.DEAD, each.original_queue, each.reason, is_in_table=True),
                 )
     alias = alias_for(ProcessedMessage)
     if not has_table(StoredFailure, alias):
@@ -116,7 +116,7 @@ def _on_brokers(ids: Mapping[UUID, UUID]) -> Iterator[tuple[UUID, Failure]]:
     pairs = {pair for pair in pairs if not _has_inbox_in_cache(pair[1])}
     for pair in pairs - _handled(pairs):
         row = rows[pair]
-        yield row.message_id, Failure(Progress(row.outcome), row.consumer, row.reason)
+        yield row.message_id, Failure(MessageState(row.outcome), row.consumer, row.reason)
 
 
 def _has_inbox_in_cache(name: str) -> bool:

@@ -29,6 +29,7 @@ from django_outbox.consumers.ownership import adopted_at
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -47,7 +48,6 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.discarded_letters import discarded_letters
 from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import (
@@ -237,7 +237,7 @@ def forgotten_deliveries(deliveries: QuerySet[Delivery]) -> Q:
     aliases = external_publishers()
     if not aliases or unseen_retention() is None:
         return Q(pk__in=[])
-    has_ended = State.DEAD.condition | State.DISCARDED.condition
+    has_ended = conditions.DEAD | conditions.DISCARDED
     own = deliveries.filter(
         has_ended, destination__kind=DestinationKind.PUBLISHER, destination__name__in=aliases
     ).order_by()

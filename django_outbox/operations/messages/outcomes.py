@@ -1,4 +1,4 @@
-"""The states that operators see for a call or an event, whichever table has them.
+"""Select messages by their outcome, which is their state when they are followed to their deliveries.
 
 A message has the state of its outbox row until it is published. After that, it has the state of each
 of its deliveries, and is dead if it has a row in the table of dead letters. It is handled or published
@@ -11,10 +11,9 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 from uuid import UUID
 
-from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, TextChoices, UUIDField, When
+from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, UUIDField, When
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import Exact
-from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias, supports_deliveries
@@ -32,115 +31,70 @@ from django_outbox.models import (
 )
 from django_outbox.models.paused import Paused, of_topics, read_pauses
 from django_outbox.operations.dead_letters.queues import uses_table
-from django_outbox.operations.messages.delivery_states import State
-from django_outbox.operations.messages.states import MessageState, state_of, with_state
+from django_outbox.operations.messages.states import (
+    SUCCEEDED,
+    WORST_FIRST,
+    MessageState,
+    delivery_rank,
+    listed_state,
+    state_of,
+    with_state,
+)
 from django_outbox.operations.messages.task_names import all_calls_of
 
-
-class MessageOutcome(TextChoices):
-    """How far the work of a message has got. The values are in URLs, and include those of ``MessageState``."""
-
-    WAITING = "waiting", _("waiting")
-    READY = "ready", MessageState.READY.label
-    SCHEDULED = "scheduled", MessageState.SCHEDULED.label
-    RETRYING = "retrying", MessageState.RETRYING.label
-    IN_FLIGHT = "in_flight", MessageState.IN_FLIGHT.label
-    BLOCKED = "blocked", MessageState.BLOCKED.label
-    PAUSED = "paused", MessageState.PAUSED.label
-    OTHER_KIND = "other_kind", MessageState.OTHER_KIND.label
-    DEAD = "dead", MessageState.DEAD.label
-    HANDLED = "handled", _("handled")
-    PUBLISHED = "published", MessageState.PUBLISHED.label
-    DISCARDED = "discarded", MessageState.DISCARDED.label
-
-    @property
-    def meaning(self) -> str:
-        """Return a short explanation for the admin."""
-        return str(_MEANINGS.get(self) or MessageState(self.value).meaning)
-
-    @property
-    def parts(self) -> tuple[MessageOutcome, ...]:
-        """Return the outcomes that this one selects. Only ``WAITING`` stands for several."""
-        return _WAITING if self is MessageOutcome.WAITING else (self,)
-
-    @property
-    def in_outbox(self) -> list[MessageState]:
-        """Return the states of the unpublished messages that have this outcome."""
-        return [MessageState(each.value) for each in self.parts if each not in _SUCCEEDED]
-
-    def messages(self, among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-        """Filter the messages to those with this outcome."""
-        if self in _SUCCEEDED:
-            return among.published().filter(Exact(_worst_rank(), _rank(self)))
-        paused = self._pauses(among.db)
-        has_outcome = ~has_none(self._deliveries(paused).filter(message_id=OuterRef("message_id")))
-        if self is MessageOutcome.DEAD:
-            has_outcome |= has_dead_letter()
-        # In a CASE, the planner cannot turn the lookups for each message into a join of whole tables.
-        found = among.published().filter(Case(When(has_outcome, then=True), default=False))
-        return found | self.unpublished(among, paused)
-
-    def unpublished(
-        self, among: OutboxMessageQuerySet, paused: Paused | None = None
-    ) -> OutboxMessageQuerySet:
-        """Filter the messages to those that have this outcome and are not published."""
-        found = among.none()
-        for state in self.in_outbox:
-            found |= state.messages(among)
-        is_held = of_topics(held_in_outbox(paused or self._pauses(among.db)))
-        if self is MessageOutcome.PAUSED:
-            return found | among.ready().filter(is_held)
-        return found.exclude(is_held) if self is MessageOutcome.READY else found
-
-    def _pauses(self, alias: str) -> Paused:
-        """Read the pauses, unless they make no difference to this outcome."""
-        matter = self in (MessageOutcome.READY, MessageOutcome.PAUSED)
-        return read_pauses(alias) if matter else Paused()
-
-    def candidates(self) -> QuerySet[Delivery] | None:
-        """Return the deliveries that may give a message this outcome, or None if most deliveries do."""
-        if self in _SUCCEEDED:
-            return None
-        if self in (MessageOutcome.DEAD, MessageOutcome.DISCARDED):
-            return Delivery.objects.filter(status=self.value)
-        is_open = Q(status=Status.PENDING) | Q(status=Status.BLOCKED)
-        return self._deliveries(self._pauses(outbox_alias())).filter(is_open)
-
-    def _deliveries(self, paused: Paused) -> QuerySet[Any]:
-        return _ranked(paused).filter(rank__in=[_rank(each) for each in self.parts])
+#: The states by which the list of messages can be filtered.
+OUTCOMES: Final = (MessageState.WAITING, *WORST_FIRST)
 
 
-_WAITING: Final = (
-    MessageOutcome.RETRYING,
-    MessageOutcome.BLOCKED,
-    MessageOutcome.PAUSED,
-    MessageOutcome.READY,
-    MessageOutcome.SCHEDULED,
-)
-_SUCCEEDED: Final = (MessageOutcome.HANDLED, MessageOutcome.PUBLISHED)
-#: If the deliveries of a message differ, the first of these outcomes most needs attention.
-_WORST_FIRST: Final = (
-    MessageOutcome.DEAD,
-    *_WAITING,
-    MessageOutcome.IN_FLIGHT,
-    MessageOutcome.DISCARDED,
-    *_SUCCEEDED,
-    MessageOutcome.OTHER_KIND,
-)
-_rank: Final = _WORST_FIRST.index
-_MEANINGS: Final = {
-    MessageOutcome.WAITING: _("Due, scheduled, retrying, blocked or paused."),
-    MessageOutcome.READY: _("Waits for a relay or a worker."),
-    MessageOutcome.RETRYING: _(
-        "Has failed, or waits for an outage to end. It continues by itself."
-    ),
-    MessageOutcome.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
-    MessageOutcome.PAUSED: _("Waits until a pause ends."),
-    MessageOutcome.HANDLED: _(
-        "Its task, or all of its consumers on the database, have finished without an unexpected error."
-    ),
-    MessageOutcome.DISCARDED: _("Discarded, cancelled, stopped or expired."),
-}
+def outbox_states(outcome: MessageState) -> list[MessageState]:
+    """Return the states of the unpublished messages that have this outcome."""
+    return [each for each in outcome.parts if each not in SUCCEEDED]
+
+
+def with_outcome(outcome: MessageState, among: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
+    """Filter the messages to those with this outcome."""
+    if outcome in SUCCEEDED:
+        return among.published().filter(Exact(_worst_rank(), outcome.rank))
+    paused = _pauses(outcome, among.db)
+    has_outcome = ~has_none(_deliveries(outcome, paused).filter(message_id=OuterRef("message_id")))
+    if outcome is MessageState.DEAD:
+        has_outcome |= has_dead_letter()
+    # In a CASE, the planner cannot turn the lookups for each message into a join of whole tables.
+    found = among.published().filter(Case(When(has_outcome, then=True), default=False))
+    return found | unpublished(outcome, among, paused)
+
+
+def unpublished(
+    outcome: MessageState, among: OutboxMessageQuerySet, paused: Paused | None = None
+) -> OutboxMessageQuerySet:
+    """Filter the messages to those that have this outcome and are not published."""
+    found = among.none()
+    for state in outbox_states(outcome):
+        found |= state.messages(among)
+    is_held = of_topics(held_in_outbox(paused or _pauses(outcome, among.db)))
+    if outcome is MessageState.PAUSED:
+        return found | among.ready().filter(is_held)
+    return found.exclude(is_held) if outcome is MessageState.READY else found
+
+
+def candidates_for(outcome: MessageState) -> QuerySet[Delivery] | None:
+    """Return the deliveries that may give a message this outcome, or None if most deliveries do."""
+    if outcome in SUCCEEDED:
+        return None
+    if outcome in (MessageState.DEAD, MessageState.DISCARDED):
+        return Delivery.objects.filter(status=outcome.value)
+    is_open = Q(status=Status.PENDING) | Q(status=Status.BLOCKED)
+    return _deliveries(outcome, _pauses(outcome, outbox_alias())).filter(is_open)
+
+
+def _pauses(outcome: MessageState, alias: str) -> Paused:
+    """Read the pauses, unless they make no difference to this outcome."""
+    matter = outcome in (MessageState.READY, MessageState.PAUSED)
+    return read_pauses(alias) if matter else Paused()
+
+
+def _deliveries(outcome: MessageState, paused: Paused) -> QuerySet[Any]:
+    return _ranked(paused).filter(rank__in=[each.rank for each in outcome.parts])
 
 
 def has_outcomes() -> bool:
@@ -179,25 +133,10 @@ def _operable() -> QuerySet[Delivery]:
 
 
 def _ranked(paused: Paused) -> QuerySet[Any]:
-    """Annotate the deliveries with ``rank``, the position of their outcome in ``_WORST_FIRST``."""
+    """Annotate the deliveries with ``rank``, the position of their state in ``WORST_FIRST``."""
     of_consumer = Q(destination__kind=DestinationKind.CONSUMER)
     is_held = paused.has_topic | Q(of_consumer, destination__name__in=paused.consumers)
-    cases = [
-        (State.DONE.condition & of_consumer, MessageOutcome.HANDLED),
-        (State.DONE.condition, MessageOutcome.PUBLISHED),
-        (State.DEAD.condition, MessageOutcome.DEAD),
-        (State.DISCARDED.condition, MessageOutcome.DISCARDED),
-        (State.STARTED.condition, MessageOutcome.IN_FLIGHT),
-        (State.BLOCKED.condition, MessageOutcome.BLOCKED),
-        (State.RETRYING.condition, MessageOutcome.RETRYING),
-        (State.POSTPONED.condition, MessageOutcome.SCHEDULED),
-        (
-            State.PAUSED.condition | is_held,
-            MessageOutcome.PAUSED,
-        ),
-    ]
-    whens = (When(condition, then=_rank(outcome)) for condition, outcome in cases)
-    return _operable().annotate(rank=Case(*whens, default=_rank(MessageOutcome.READY)))
+    return _operable().annotate(rank=delivery_rank(is_held=is_held, is_published=~of_consumer))
 
 
 def _worst_rank() -> Case:
@@ -206,17 +145,17 @@ def _worst_rank() -> Case:
     # These never leave for a broker, so their deliveries must have been pruned.
     default = Case(
         When(kind__in=(Kind.DURABLE_TASK, Kind.RECEIVED), then=-1),
-        default=_rank(MessageOutcome.PUBLISHED),
+        default=MessageState.PUBLISHED.rank,
     )
     return Case(
-        When(has_dead_letter(), then=_rank(MessageOutcome.DEAD)),
+        When(has_dead_letter(), then=MessageState.DEAD.rank),
         default=Coalesce(Subquery(own.values("rank")[:1]), default),
     )
 
 
-def has_delivery(condition: Q, outcome: MessageOutcome | None = None) -> Q:
+def has_delivery(condition: Q, outcome: MessageState | None = None) -> Q:
     """Return a filter for the messages with a delivery that meets the condition, and has any given outcome."""
-    rows = outcome._deliveries(outcome._pauses(outbox_alias())) if outcome else _operable()
+    rows = _deliveries(outcome, _pauses(outcome, outbox_alias())) if outcome else _operable()
     return ~has_none(rows.filter(condition, message_id=OuterRef("message_id")))
 
 
@@ -225,24 +164,19 @@ def worst_first(ids: Collection[UUID], alias: str, paused: Paused) -> QuerySet[A
     return _ranked(paused).using(alias).filter(message_id__in=ids).order_by("rank", "id")
 
 
-def outcome_of(delivery: Any) -> MessageOutcome:
-    """Return the outcome of a delivery from ``worst_first()``."""
-    return _WORST_FIRST[int(delivery.rank)]
-
-
-def outcomes_of(ids: Collection[UUID]) -> dict[UUID, MessageOutcome]:
+def outcomes_of(ids: Collection[UUID]) -> dict[UUID, MessageState]:
     """Return the worst outcome of each of these messages that is in the outbox."""
     rows = OutboxMessage.objects.using(outbox_alias()).filter(message_id__in=ids)
     if not has_outcomes():
-        return {it.message_id: MessageOutcome(state_of(it).value) for it in with_state(rows)}
-    found: dict[UUID, MessageOutcome] = {}
-    for outcome in _WORST_FIRST:
-        for message_id in outcome.messages(rows).values_list("message_id", flat=True):
+        return {it.message_id: state_of(it) for it in with_state(rows)}
+    found: dict[UUID, MessageState] = {}
+    for outcome in WORST_FIRST:
+        for message_id in with_outcome(outcome, rows).values_list("message_id", flat=True):
             found.setdefault(message_id, outcome)
     return found
 
 
-def listed_among(deliveries: Sequence[Any], tab: MessageOutcome | None) -> list[Any]:
+def listed_among(deliveries: Sequence[Any], tab: MessageState | None) -> list[Any]:
     """Return those of one message's deliveries that its row in this tab stands for.
 
     They come from ``worst_first()``. If there is no tab, they are those with the worst outcome. An
@@ -250,5 +184,5 @@ def listed_among(deliveries: Sequence[Any], tab: MessageOutcome | None) -> list[
     """
     if not deliveries:
         return []
-    outcomes = (tab or outcome_of(deliveries[0])).parts
-    return [each for each in deliveries if outcome_of(each) in outcomes]
+    outcomes = (tab or listed_state(deliveries[0])).parts
+    return [each for each in deliveries if listed_state(each) in outcomes]

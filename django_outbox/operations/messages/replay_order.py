@@ -18,6 +18,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.rows import chunks
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import stored_consumers
 from django_outbox.deliveries.fan_out import ordering_key_of
 from django_outbox.deliveries.recovery.rules import Verb, may
@@ -37,7 +38,6 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
 )
 from django_outbox.operations.audit_trail import RESENT
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
@@ -50,7 +50,7 @@ from django_outbox.operations.receivers import publishers_of
 
 #: PostgreSQL has one index for the aggregates of each of these two groups.
 _IS_PENDING = Q(status="pending", attempts=0) | Q(status="pending", attempts__gt=0)
-_HAS_RUN = State.DONE.condition | State.STARTED.condition | ~Q(succeeded_at=None)
+_HAS_RUN = conditions.DONE | conditions.STARTED | ~Q(succeeded_at=None)
 
 
 def deliver_ahead(rows: OutboxMessageQuerySet) -> None:

@@ -24,11 +24,13 @@ from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matche
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.models.paused import Paused
 from django_outbox.operations.messages.outcomes import (
-    MessageOutcome,
+    candidates_for,
     dead_letters,
     has_dead_letter,
     has_delivery,
     is_message_of_letter,
+    outbox_states,
+    with_outcome,
     worst_first,
 )
 from django_outbox.operations.messages.search import IndexRows, Match, MessageSearch, rows_of_time
@@ -75,8 +77,8 @@ class Selection:
     statuses: frozenset[Status] = frozenset()
     """The statuses to match. An empty set matches every status."""
     state: MessageState | None = None
-    """The state to match, such as retrying or blocked. A state is more specific than a status."""
-    outcome: MessageOutcome | None = None
+    """The state of the outbox row, such as retrying or blocked. A state is more specific than a status."""
+    outcome: MessageState | None = None
     """The outcome to match. Unlike ``state``, it follows a published message to its deliveries."""
     task: str = ""
     """The name of the Django task or durable task whose calls to match."""
@@ -136,7 +138,7 @@ class Selection:
         if self.statuses:
             found = found.filter(status__in=self.statuses)
         if self.outcome is not None:
-            found = self.outcome.messages(found)
+            found = with_outcome(self.outcome, found)
         return found if self.state is None else self.state.messages(found)
 
     def spans(self, pk: int) -> bool:
@@ -144,7 +146,7 @@ class Selection:
         return self.after < pk and (not self.before or pk < self.before)
 
     @property
-    def shown_state(self) -> MessageOutcome | MessageState | None:
+    def shown_state(self) -> MessageState | None:
         """Return the outcome or the state that is selected."""
         return self.outcome or self.state
 
@@ -217,7 +219,7 @@ class Selection:
             on_progress,
             reads_headers,
             reads_deliveries=bool(self.outcome) or self.with_delivery_errors,
-            reads_aggregates=self.shown_state in (MessageState.BLOCKED, MessageOutcome.BLOCKED),
+            reads_aggregates=self.shown_state is MessageState.BLOCKED,
             candidates=() if sources else self._candidates(among),
         )
 
@@ -407,7 +409,7 @@ class Selection:
         readers: dict[str, Callable[[Any], Any]] = {
             "statuses": lambda names: frozenset(map(Status, names)),
             "state": MessageState,
-            "outcome": MessageOutcome,
+            "outcome": MessageState,
             "topics": tuple,
             "tasks": tuple,
             "since": datetime.fromisoformat,
@@ -457,7 +459,7 @@ class Selection:
             has_error = self.has_error()
             if self.with_delivery_errors:
                 has_error |= has_delivery(self.has_error(), self.outcome)
-                if self.outcome in (None, MessageOutcome.DEAD):
+                if self.outcome in (None, MessageState.DEAD):
                     has_error |= has_dead_letter(self.has_error("reason"))
             yield has_error
         if self.index_tags:
@@ -511,10 +513,10 @@ class Selection:
 
     def _candidates(self, messages: OutboxMessageQuerySet) -> list[QuerySet[Any, Any]]:
         """Return queries for the primary keys of the messages that may have the outcome."""
-        if self.outcome is None or (deliveries := self.outcome.candidates()) is None:
+        if self.outcome is None or (deliveries := candidates_for(self.outcome)) is None:
             return []
-        first, *others = self.outcome.in_outbox
-        is_mixed = others or self.outcome is MessageOutcome.PAUSED  # Some may not be parked yet.
+        first, *others = outbox_states(self.outcome)
+        is_mixed = others or self.outcome is MessageState.PAUSED  # Some may not be parked yet.
         own = Selection(statuses=frozenset({first.status}), state=None if is_mixed else first)
         # Not a join: the planner misjudges the number of deliveries, and may read them for each message.
         pk = OutboxMessage.objects.filter(message_id=OuterRef("message_id")).values("pk")[:1]
@@ -526,7 +528,7 @@ class Selection:
             ),
             deliveries.using(messages.db).filter(of_task).values_list(Subquery(pk), flat=True),
         ]
-        if self.outcome is MessageOutcome.DEAD:
+        if self.outcome is MessageState.DEAD:
             of_letter = OutboxMessage.objects.filter(is_message_of_letter()).values("pk")[:1]
             letters = dead_letters().using(messages.db)
             found.append(letters.values_list(Subquery(of_letter), flat=True))

@@ -1,9 +1,14 @@
-"""Determine a message's state, and find the messages that block it."""
+"""The states that users see, and the messages that block another.
+
+``state_of()`` derives the state of an outbox message or a delivery. For deliveries, ``_OF_DELIVERY`` is
+the only definition, and the database applies it. For outbox messages, ``MessageState.messages()`` is the
+filter that agrees with ``state_of()``. outcomes.py combines the two for the list of messages.
+"""
 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import cast
+from typing import Any, Final, cast
 
 from django.db import connections
 from django.db.models import BooleanField, Case, Count, Exists, OuterRef, Q, TextChoices, When
@@ -11,11 +16,19 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
-from django_outbox.causes import OUTAGE_CAUSES, UNROUTABLE_CAUSES
+from django_outbox.causes import OUTAGE_CAUSES, UNROUTABLE_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.features import uses_sql
-from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.deliveries import conditions
+from django_outbox.models import (
+    Delivery,
+    DestinationKind,
+    IsBlocked,
+    OutboxMessage,
+    OutboxMessageQuerySet,
+    Status,
+)
 from django_outbox.operations.monitoring import figures
 
 #: A relay postpones a message for less than this during an outage. No index has the cause, so the limit
@@ -28,10 +41,10 @@ WAITS_FOR_OUTAGE = Q(
 
 
 class MessageState(TextChoices):
-    """The state of a message as it is shown to operators.
+    """Where a message stands, in the outbox or at one publisher, consumer or webhook endpoint.
 
-    It is derived from the status, due time, attempt count, lease and position in the aggregate. See
-    docs/glossary.md for the terms.
+    The values are in URLs, JSON, metrics and the stored plans of bulk actions. See docs/glossary.md for
+    the terms.
     """
 
     READY = "ready", pgettext_lazy("message", "due")
@@ -45,15 +58,54 @@ class MessageState(TextChoices):
     PUBLISHED = "published", pgettext_lazy("message", "published")
     DISCARDED = "discarded", pgettext_lazy("message", "discarded")
 
+    # These follow a message beyond its outbox row.
+    WAITING = "waiting", _("waiting")
+    """It is in one of the states of ``parts``, or has yet to leave the outbox."""
+    HANDLED = "handled", _("handled")
+
+    # These only appear on badges and in ``outbox_stats --id``. No list selects them.
+    RECEIVED = "received", _("received")
+    UNHANDLED = "unhandled", _("unhandled")
+    EXPECTED = "expected", _("expected error")
+    DELIVERED = "delivered", _("delivered")
+    REQUEUED = "requeued", _("requeued")
+    STOPPED = "stopped", _("stopped")
+    REVOKED = "revoked", _("revoked")
+    EXPIRED = "expired", _("expired")
+    UNSENT = "unsent", _("not sent")
+    UNKNOWN = "unknown", _("unknown")
+
     @property
-    def status(self) -> Status:
-        """Return the value that the ``status`` column has in this state."""
-        return Status(self.value) if self in _SETTLED else Status.PENDING
+    def parts(self) -> tuple[MessageState, ...]:
+        """Return the states that this one selects. Only ``WAITING`` stands for several."""
+        return _WAITING if self is MessageState.WAITING else (self,)
+
+    @property
+    def delivery_name(self) -> str:
+        """Return the name that URLs, JSON and metrics use for the deliveries in this state."""
+        return _DELIVERY_NAMES.get(self, self.value)
+
+    @property
+    def rank(self) -> int:
+        """Return the position in ``WORST_FIRST``, which stands for this state in SQL."""
+        return WORST_FIRST.index(self)
 
     @property
     def meaning(self) -> str:
-        """Return a short explanation of this state for the admin and ``outbox_stats``."""
-        return str(_MEANINGS[self])
+        """Return a short explanation for a message that is followed to its deliveries."""
+        return str(_MEANINGS.get(self) or self.meaning_in_outbox)
+
+    # The rest applies only to ``OUTBOX_STATES``.
+
+    @property
+    def meaning_in_outbox(self) -> str:
+        """Return a short explanation for an outbox row, for the admin and ``outbox_stats``."""
+        return str(_MEANINGS_IN_OUTBOX[self])
+
+    @property
+    def status(self) -> Status:
+        """Return the value that an outbox row's ``status`` column has in this state."""
+        return Status(self.value) if self in _SETTLED else Status.PENDING
 
     @property
     def index_order(self) -> tuple[str, ...]:
@@ -66,7 +118,7 @@ class MessageState(TextChoices):
         return ("aggregate_type", "aggregate_id") if is_tried else ("is_paused", "available_at")
 
     def messages(self, messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
-        """Filter ``messages`` to those that are in this state."""
+        """Filter ``messages`` to those whose outbox row is in this state."""
         found = cast("OutboxMessageQuerySet", getattr(messages, self.value)())
         if self is MessageState.SCHEDULED:
             return found.exclude(WAITS_FOR_OUTAGE)
@@ -79,7 +131,7 @@ class MessageState(TextChoices):
 
 _SETTLED = (MessageState.DEAD, MessageState.PUBLISHED, MessageState.DISCARDED)
 #: At most 52 characters: outbox_stats writes them into the last column of its table.
-_MEANINGS: dict[MessageState, Promise] = {
+_MEANINGS_IN_OUTBOX: dict[MessageState, Promise] = {
     MessageState.READY: _("Due and waiting for its first attempt."),
     MessageState.SCHEDULED: _("Due later, and has used no attempt."),
     MessageState.RETRYING: _("Failed. Will be retried when due or requeued."),
@@ -91,6 +143,92 @@ _MEANINGS: dict[MessageState, Promise] = {
     MessageState.PUBLISHED: _("Handed over for delivery."),
     MessageState.DISCARDED: _("Discarded or expired. It will not be sent."),
 }
+_MEANINGS: Final = {
+    MessageState.WAITING: _("Due, scheduled, retrying, blocked or paused."),
+    MessageState.READY: _("Waits for a relay or a worker."),
+    MessageState.RETRYING: _("Has failed, or waits for an outage to end. It continues by itself."),
+    MessageState.IN_FLIGHT: _("A worker is running it, or a relay is publishing it."),
+    MessageState.PAUSED: _("Waits until a pause ends."),
+    MessageState.HANDLED: _(
+        "Its task, or all of its consumers on the database, have finished without an unexpected error."
+    ),
+    MessageState.DISCARDED: _("Discarded, cancelled, stopped or expired."),
+}
+#: The states that an outbox row can have.
+OUTBOX_STATES: Final = tuple(_MEANINGS_IN_OUTBOX)
+SUCCEEDED: Final = (MessageState.HANDLED, MessageState.PUBLISHED)
+_WAITING: Final = (
+    MessageState.RETRYING,
+    MessageState.BLOCKED,
+    MessageState.PAUSED,
+    MessageState.READY,
+    MessageState.SCHEDULED,
+)
+#: If the deliveries of a message differ, the first of these states most needs attention.
+WORST_FIRST: Final = (
+    MessageState.DEAD,
+    *_WAITING,
+    MessageState.IN_FLIGHT,
+    MessageState.DISCARDED,
+    *SUCCEEDED,
+    MessageState.OTHER_KIND,
+)
+
+#: The filter for the deliveries in each state. Each delivery matches exactly one. The database tests
+#: them in this order, so the common ones come first.
+_OF_DELIVERY: Final = {
+    MessageState.HANDLED: conditions.DONE,
+    MessageState.DEAD: conditions.DEAD,
+    # A delivery that a worker has only prefetched still waits.
+    MessageState.READY: conditions.DUE | conditions.CLAIMED,
+    MessageState.DISCARDED: conditions.DISCARDED,
+    MessageState.IN_FLIGHT: conditions.STARTED,
+    MessageState.BLOCKED: conditions.BLOCKED,
+    MessageState.PAUSED: conditions.PAUSED,
+    MessageState.RETRYING: conditions.RETRYING,
+    MessageState.SCHEDULED: conditions.POSTPONED,
+}
+_DELIVERY_NAMES: Final = {
+    MessageState.READY: "due",
+    MessageState.IN_FLIGHT: "running",
+    MessageState.SCHEDULED: "postponed",
+}
+#: The states by which deliveries are listed, by their ``delivery_name``.
+DELIVERY_STATES: Final = {each.delivery_name: each for each in _OF_DELIVERY}
+#: The endings of a delivery that have their own badge.
+_ENDINGS: Final[dict[tuple[MessageState, str], MessageState]] = {
+    (MessageState.DISCARDED, Cause.STOPPED): MessageState.STOPPED,
+    (MessageState.DISCARDED, Cause.EXPIRED): MessageState.EXPIRED,
+    (MessageState.HANDLED, Cause.EXPECTED): MessageState.EXPECTED,
+}
+
+
+def deliveries_in(state: MessageState) -> Q:
+    """Return a filter for the deliveries in one of the ``DELIVERY_STATES``."""
+    return _OF_DELIVERY[state]
+
+
+def delivery_rank(*, is_held: Q | None = None, is_published: Q | None = None) -> Case:
+    """Return the annotation ``rank`` of a delivery, which ``listed_state()`` and ``state_of()`` read.
+
+    :param is_held: The due deliveries that count as paused, although no loop has parked them yet.
+    :param is_published: The successful deliveries that count as published instead of handled.
+    """
+    ranks: dict[MessageState, int | Case] = {state: state.rank for state in _OF_DELIVERY}
+    if is_held is not None:
+        held = When(is_held, then=MessageState.PAUSED.rank)
+        ranks[MessageState.READY] = Case(held, default=MessageState.READY.rank)
+    if is_published is not None:
+        published = When(is_published, then=MessageState.PUBLISHED.rank)
+        ranks[MessageState.HANDLED] = Case(published, default=MessageState.HANDLED.rank)
+    *tested, last = _OF_DELIVERY
+    cases = (When(_OF_DELIVERY[state], then=ranks[state]) for state in tested)
+    return Case(*cases, default=ranks[last])
+
+
+def listed_state(delivery: Any) -> MessageState:
+    """Return the state under which lists have a delivery that is annotated with its ``rank``."""
+    return WORST_FIRST[int(delivery.rank)]
 
 
 def waiting_for_outage(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
@@ -104,8 +242,29 @@ def with_state(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
     return messages.annotate(clock=DatabaseNow(), is_blocked=blocked)
 
 
-def state_of(message: OutboxMessage) -> MessageState:
-    """Return the state of a message that was loaded through ``with_state()``."""
+def state_of(row: OutboxMessage | Delivery) -> MessageState:
+    """Return the state that users see for an outbox message or a delivery.
+
+    A message must have been loaded through ``with_state()``. A delivery needs its destination, and the
+    annotation from ``delivery_rank()``.
+    """
+    return _of_delivery(row) if isinstance(row, Delivery) else _of_message(row)
+
+
+def _of_delivery(delivery: Delivery) -> MessageState:
+    state = listed_state(delivery)
+    kind = delivery.destination.kind
+    if ending := _ENDINGS.get((state, delivery.last_cause)):
+        return ending
+    if state in SUCCEEDED and kind != DestinationKind.CONSUMER:
+        is_publisher = kind == DestinationKind.PUBLISHER
+        return MessageState.PUBLISHED if is_publisher else MessageState.DELIVERED
+    if state is MessageState.READY and kind == DestinationKind.UNHANDLED:
+        return MessageState.UNHANDLED
+    return state
+
+
+def _of_message(message: OutboxMessage) -> MessageState:
     if message.status != Status.PENDING:
         return MessageState(message.status)
     clock = message.clock  # type: ignore[attr-defined]  # annotated

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Final
 
 from django.db import Error as DatabaseError
-from django.db.models import Case, TextChoices, When
+from django.db.models import Case, When
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import OUTAGE_CAUSES, Cause
@@ -45,8 +45,14 @@ from django_outbox.models import (
 )
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.dead_letters.table import DeadLetterTable
-from django_outbox.operations.messages.delivery_states import State
-from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
+from django_outbox.operations.messages.states import (
+    DELIVERY_STATES,
+    MessageState,
+    delivery_rank,
+    is_postponed,
+    listed_state,
+    state_of,
+)
 from django_outbox.operations.monitoring.figures import Subject
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
@@ -76,31 +82,6 @@ _ENDED_IN_HANDLER: Final = (
 )
 
 
-class Progress(TextChoices):
-    """The state of a message at one publisher, consumer or webhook endpoint."""
-
-    WAITING = "waiting", _("waiting")
-    BLOCKED = "blocked", _("blocked")
-    PAUSED = "paused", _("paused")
-    RUNNING = "running", _("running")
-    RETRYING = "retrying", _("retrying")
-    POSTPONED = "postponed", _("scheduled")
-    PUBLISHED = "published", _("published")
-    RECEIVED = "received", _("received")
-    UNHANDLED = "unhandled", _("unhandled")
-    HANDLED = "handled", _("handled")
-    EXPECTED = "expected", _("expected error")
-    DELIVERED = "delivered", _("delivered")
-    DEAD = "dead", _("dead")
-    REQUEUED = "requeued", _("requeued")
-    DISCARDED = "discarded", _("discarded")
-    STOPPED = "stopped", _("stopped")
-    REVOKED = "revoked", _("revoked")
-    EXPIRED = "expired", _("expired")
-    UNSENT = "unsent", _("not sent")
-    UNKNOWN = "unknown", _("unknown")
-
-
 @dataclass(frozen=True, slots=True)
 class Receiver(Subject):
     """What has happened to a message at one publisher, consumer or webhook endpoint."""
@@ -108,7 +89,7 @@ class Receiver(Subject):
     kind: str
     """``publisher``, ``consumer``, or the kind of another app's destination, such as ``webhook``."""
     name: str
-    progress: Progress
+    state: MessageState
     at: datetime | None = None
     """When the message reached this state, or when its last attempt was made."""
     due_at: datetime | None = None
@@ -121,7 +102,7 @@ class Receiver(Subject):
     destination: int | None = None
     """The primary key of the destination, if the state comes from a delivery."""
     delivery: Delivery | None = None
-    """That delivery, annotated with its ``state``."""
+    """That delivery, annotated with its ``rank``."""
     running_time: timedelta | None = None
     """How long the attempt took with which a task or consumer has finished, if that is known."""
 
@@ -130,7 +111,7 @@ class Receiver(Subject):
         """Return whether this publisher, consumer or endpoint has finished with the message
         successfully.
         """
-        return self.progress in (Progress.PUBLISHED, Progress.HANDLED, Progress.DELIVERED)
+        return self.state in (MessageState.PUBLISHED, MessageState.HANDLED, MessageState.DELIVERED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,13 +169,13 @@ def _with_pauses(found: Receiver, row: OutboxMessage, paused: Paused) -> Receive
         found.kind in DestinationKind.values and row.topic in paused.topics
     )
     if found.delivery is not None:
-        is_waiting = found.delivery.state in (State.DUE, State.CLAIMED)  # type: ignore[attr-defined]  # annotated
-        is_waiting &= found.progress in (Progress.WAITING, Progress.RETRYING)
+        is_due = listed_state(found.delivery) is MessageState.READY
+        is_waiting = is_due and found.state in (MessageState.READY, MessageState.RETRYING)
     else:
-        is_waiting = found.progress is Progress.WAITING
+        is_waiting = found.state is MessageState.WAITING
         is_held |= state_of(row) is MessageState.PAUSED
     return (
-        replace(found, progress=Progress.PAUSED, due_at=None) if is_held and is_waiting else found
+        replace(found, state=MessageState.PAUSED, due_at=None) if is_held and is_waiting else found
     )
 
 
@@ -206,46 +187,36 @@ def _deliveries(row: OutboxMessage, alias: str) -> list[Delivery]:
     """
     if not has_deliveries(alias):
         return []
-    rank = Case(
+    position = Case(
         When(destination__kind__in=DestinationKind.values, then=0),
         When(status=Status.DONE, then=2),
         default=1,
     )
     rows = Delivery.objects.using(alias).filter(message_id=row.message_id)
-    rows = rows.annotate(state=State.among(*State))
-    return list(rows.select_related("destination").order_by(rank, "id")[: MAX_DELIVERIES + 1])
+    rows = rows.annotate(rank=delivery_rank())
+    return list(rows.select_related("destination").order_by(position, "id")[: MAX_DELIVERIES + 1])
 
 
-def _of_delivery(delivery: Any) -> Receiver:
-    """Describe a delivery that is annotated with its ``state``."""
-    destination, due = delivery.destination, None
-    match State(delivery.state):
-        case State.DONE if delivery.last_cause == Cause.EXPECTED:
-            progress = Progress.EXPECTED
-        case State.DONE:
-            done = {"publisher": Progress.PUBLISHED, "consumer": Progress.HANDLED}
-            progress = done.get(destination.kind, Progress.DELIVERED)
-        case State.STARTED:
-            progress = Progress.RUNNING
-        case State.DISCARDED if delivery.last_cause in (Cause.STOPPED, Cause.EXPIRED):
-            progress = Progress(delivery.last_cause)
-        case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
-            progress = Progress(state)
-        case _ if destination.kind == DestinationKind.UNHANDLED:
-            progress = Progress.UNHANDLED
-        case _:
-            untried = Progress.POSTPONED if delivery.state == State.POSTPONED else Progress.WAITING
-            is_retrying = delivery.attempts or delivery.state == State.RETRYING
-            progress = Progress.RETRYING if is_retrying else untried
+def _of_delivery(delivery: Delivery) -> Receiver:
+    """Describe a delivery that is annotated with its ``rank``."""
+    destination = delivery.destination
+    state = state_of(delivery)
+    due = None
+    if state in (MessageState.READY, MessageState.RETRYING, MessageState.SCHEDULED):
+        if destination.kind == DestinationKind.UNHANDLED:
+            state = MessageState.UNHANDLED
+        else:
             due = max(delivery.available_at, destination.not_before or delivery.available_at)
+            if delivery.attempts:  # Lists show a retry as due once its time has come.
+                state = MessageState.RETRYING
     return Receiver(
         destination.kind,
         destination.name,
-        progress,
+        state,
         at=delivery.finished_at or delivery.last_attempted_at,
         due_at=due,
         attempts=delivery.attempts,
-        reason=reason_of(delivery, is_retrying=delivery.state == State.RETRYING),
+        reason=reason_of(delivery, is_retrying=listed_state(delivery) is MessageState.RETRYING),
         cause=delivery.last_cause,
         destination=destination.pk,
         delivery=delivery,
@@ -289,13 +260,13 @@ def _publishers(
     waiting = set(unsent.values_list("publisher", flat=True)) if row.routed_to else set()
     for name in route.publishers:
         if name in waiting:
-            yield Receiver("publisher", name, Progress.WAITING)
+            yield Receiver("publisher", name, MessageState.WAITING)
         elif ("publisher", name) in known:
             yield known["publisher", name]
         elif name in direct or row.status != Status.PUBLISHED:
             yield _like_row("publisher", name, row)
         else:
-            yield Receiver("publisher", name, Progress.UNKNOWN)
+            yield Receiver("publisher", name, MessageState.UNKNOWN)
 
 
 def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
@@ -304,14 +275,12 @@ def _like_row(kind: str, name: str, row: OutboxMessage) -> Receiver:
     The state, the number of attempts and the times are taken from the message's outbox row.
     """
     state = state_of(row)
-    progress = Progress(state.value) if state.value in Progress.values else Progress.WAITING
-    if state is MessageState.IN_FLIGHT:
-        progress = Progress.RUNNING
-    elif is_postponed(row):
-        progress = Progress.POSTPONED
-    is_due = progress in (Progress.WAITING, Progress.RETRYING, Progress.POSTPONED)
+    is_untried = state in (MessageState.READY, MessageState.SCHEDULED) and not is_postponed(row)
+    if is_untried or state is MessageState.OTHER_KIND:
+        state = MessageState.WAITING
+    is_due = state in (MessageState.WAITING, MessageState.RETRYING, MessageState.SCHEDULED)
     due = row.available_at if is_due else None
-    return Receiver(kind, name, progress, row.published_at, due, row.attempts)
+    return Receiver(kind, name, state, row.published_at, due, row.attempts)
 
 
 def _consumers(
@@ -340,13 +309,13 @@ def _consumers(
         if ("consumer", name) in known:
             found = known["consumer", name]
         elif name in handled:
-            found = Receiver("consumer", name, Progress.HANDLED, handled[name])
+            found = Receiver("consumer", name, MessageState.HANDLED, handled[name])
         elif failure is not None:
             found = _of_failure(failure, row, letters)
         else:
-            unsent = Progress.WAITING if row.status == Status.PENDING else Progress.UNSENT
+            unsent = MessageState.WAITING if row.status == Status.PENDING else MessageState.UNSENT
             is_sent = row.status == Status.PUBLISHED
-            found = Receiver("consumer", name, Progress.UNKNOWN if is_sent else unsent)
+            found = Receiver("consumer", name, MessageState.UNKNOWN if is_sent else unsent)
         if found.is_django_task and run is not None:
             found = _with_run(found, run)
         yield replace(found, failure=failure)
@@ -363,17 +332,17 @@ def _of_failure(
 ) -> Receiver:
     """Return the state of a consumer whose last known attempt has failed."""
     name, at = failure.consumer, failure.failed_at
-    found = Receiver("consumer", name, Progress.UNKNOWN, at)
-    if failure.outcome in Progress.values:
+    found = Receiver("consumer", name, MessageState.UNKNOWN, at)
+    if failure.outcome in DELIVERY_STATES:
         due = None if failure.delay is None else at + timedelta(seconds=failure.delay)
-        found = replace(found, progress=Progress(failure.outcome), due_at=due)
+        found = replace(found, state=DELIVERY_STATES[failure.outcome], due_at=due)
     elif row.status != Status.PUBLISHED:  # The relay calls the consumer, and retries the row.
         found = replace(_like_row("consumer", name, row), at=at)
     # An operator may have dealt with the dead letter since.
     if letters and all(each.status != DeadLetterStatus.DEAD for each in letters):
         last = max(letters, key=lambda each: each.changed_at)
         if last.changed_at > at:
-            found = Receiver("consumer", name, Progress(last.status), last.changed_at)
+            found = Receiver("consumer", name, MessageState(last.status), last.changed_at)
     return replace(found, attempts=failure.attempt, reason=failure.reason, cause=failure.cause)
 
 
@@ -386,15 +355,15 @@ def _with_run(found: Receiver, run: TaskRun) -> Receiver:
     if found.running_time is None and (is_timed or run.status == "SUCCESSFUL"):
         found = replace(found, running_time=_between(run.last_attempted_at, run.finished_at))
     if run.status == "SUCCESSFUL":
-        return replace(found, progress=Progress.HANDLED, at=run.finished_at, due_at=None)
+        return replace(found, state=MessageState.HANDLED, at=run.finished_at, due_at=None)
     if run.status == "FAILED" and run.expired_at:
-        return replace(found, progress=Progress.EXPIRED, at=run.expired_at, due_at=None)
-    if run.status == "FAILED" and found.progress in (Progress.HANDLED, Progress.UNKNOWN):
+        return replace(found, state=MessageState.EXPIRED, at=run.expired_at, due_at=None)
+    if run.status == "FAILED" and found.state in (MessageState.HANDLED, MessageState.UNKNOWN):
         reason = run.errors[-1].get("exception_class_path", "") if run.errors else ""
-        return replace(found, progress=Progress.DEAD, at=run.finished_at, reason=reason)
+        return replace(found, state=MessageState.DEAD, at=run.finished_at, reason=reason)
     is_latest = found.at is None or run.last_attempted_at > found.at
     if run.status == "RUNNING" and found.destination is None and is_latest:
-        return replace(found, progress=Progress.RUNNING, at=run.last_attempted_at, due_at=None)
+        return replace(found, state=MessageState.IN_FLIGHT, at=run.last_attempted_at, due_at=None)
     return found
 
 
@@ -405,7 +374,7 @@ def _in_inbox(message: Message, declared: Sequence[Consumer]) -> dict[str, datet
     """
     default = alias_for(ProcessedMessage)
     consumers = {each.name: each for each in declared}
-    # Celery tasks and the callers of process_once() are not in the registry.
+    # The callers of process_once() and the consumers of other deployments are not in the registry.
     for name in _names_in_inbox(default):
         with suppress(Exception):  # Other programs may write names that no consumer can have.
             consumers.setdefault(name, Consumer(name=name, handler=_unused))

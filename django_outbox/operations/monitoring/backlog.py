@@ -22,7 +22,7 @@ from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
@@ -45,7 +45,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
     is_publisher, is_capped = tallies.kind == PUBLISHER, "due" in tallies.capped
 
     def is_backlog(each: Cohort) -> bool:
-        states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)
+        states = (MessageState.READY, MessageState.BLOCKED, MessageState.PAUSED)
         return each.state in states and not tallies.is_retrying(each)
 
     unknown = tallies.tally(
@@ -63,7 +63,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
         retrying=tallies.tally(tallies.is_retrying, is_estimate=is_capped).count,
         unknown_to_workers=unknown.count if unknown.count.number else None,
         dead=tallies["dead"].count,
-        dead_cause=tallies.cause_of(State.DEAD),
+        dead_cause=tallies.cause_of(MessageState.DEAD),
         attached=relays if is_publisher else None,
     )
 

@@ -11,9 +11,9 @@ from django.db.models import Count, Exists, Func, IntegerField, OuterRef, Q, Que
 
 from django_outbox.causes import UNROUTABLE_CAUSES
 from django_outbox.conf import outbox_settings
+from django_outbox.deliveries import conditions
 from django_outbox.messages.routing import Ordering
 from django_outbox.models import Delivery, IsBlocked, OutboxMessage, Status
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.tallies import Tallies
@@ -45,7 +45,7 @@ def blocking_letters(
     """
     found: list[BlockingLetter] = []
     cohorts = (cohort for each in tallies for cohort in each.cohorts)
-    if any(each.state is State.DEAD and each.is_blocking for each in cohorts):
+    if any(each.state is MessageState.DEAD and each.is_blocking for each in cohorts):
         found += among_deliveries(Delivery.objects.using(alias))
     if counts[MessageState.DEAD].number and counts[MessageState.BLOCKED].number:
         found += _in_outbox(alias)
@@ -69,7 +69,7 @@ def among_deliveries(deliveries: QuerySet[Delivery]) -> Iterator[BlockingLetter]
         id__gt=OuterRef("id"),
     )
     number = later.values_list(Func("id", function="COUNT", output_field=IntegerField()))
-    dead = deliveries.filter(State.DEAD.condition, Exists(later), blocks_when_dead=True)
+    dead = deliveries.filter(conditions.DEAD, Exists(later), blocks_when_dead=True)
     columns = ("destination__kind", "destination__name", "ordering_key", "message_id", "topic")
     rows = list(dead.order_by("id").values_list(*columns, Subquery(number))[:_LETTERS])
     for kind, name, key, message_id, topic, waiting in rows:

@@ -26,11 +26,11 @@ from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import IS_DUE
+from django_outbox.deliveries import conditions
 from django_outbox.foundation.orm.tenancy import confined_tenant
 from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.models.deliveries import LANE_ORDER
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.task_names import configured_task_consumers
 from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row
 from django_outbox.operations.monitoring.figures import Count
@@ -103,7 +103,7 @@ def _probe(alias: str) -> tuple[datetime, bool]:
     queries = [ScalarQuery(due.values("id")[:1])]
     if deliveries:
         blocked, pending = deliveries
-        is_later = When(State.RETRYING.condition | State.POSTPONED.condition, then=False)
+        is_later = When(conditions.RETRYING | conditions.POSTPONED, then=False)
         flagged = pending.annotate(waits=Case(is_later, default=True, output_field=BooleanField()))
         queries += [
             ScalarQuery(blocked.values("id")[:1]),

@@ -18,7 +18,7 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, is_registered
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import Delivery, DestinationKind, Status
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats, UnhandledTopic
@@ -33,7 +33,7 @@ _IS_OPEN: Final = Q(status=Status.PENDING) | Q(status=Status.BLOCKED)
 
 def is_waiting(cohort: Cohort) -> bool:
     """Return whether the cohort's deliveries are neither done nor dead."""
-    return cohort.state not in (State.DONE, State.DEAD)
+    return cohort.state not in (MessageState.HANDLED, MessageState.DEAD)
 
 
 def apart_from_unhandled(stats: Stats) -> Stats:
@@ -49,7 +49,7 @@ def apart_from_unhandled(stats: Stats) -> Stats:
             del tallies[key]
             if any(map(is_waiting, each.cohorts)):
                 unhandled.append(each)
-            dead = tuple(it for it in each.cohorts if it.state is State.DEAD)
+            dead = tuple(it for it in each.cohorts if it.state is MessageState.DEAD)
             if dead and each.kind == CONSUMER:
                 tallies[key] = replace(each, cohorts=dead)
     return replace(stats, tallies=tallies, unhandled=tuple(unhandled))

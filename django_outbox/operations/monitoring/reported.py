@@ -21,7 +21,7 @@ from django_outbox.consumers.activity import (
     Unfinished,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,
@@ -84,7 +84,7 @@ def _of_queue(row: FlowRow, reports: _Reports, now: datetime) -> Iterator[Tallie
             cohorts = groups[(TASK, task) if task else (CONSUMER, consumer)]
             cohorts.append(replace(cohort, is_blocking=waited > 0))
             if waited:
-                cohorts.append(_cohort(State.BLOCKED, waited))
+                cohorts.append(_cohort(MessageState.BLOCKED, waited))
     for (kind, name), cohorts in groups.items():
         capped = frozenset({"due"} if len(cohorts) >= REPORTED else ())
         run_by = TASK_CONSUMER if kind == TASK else ""
@@ -95,7 +95,7 @@ def _running(reports: _Reports, *, is_waited_for: bool) -> Iterator[_Found]:
     for process, report in reports:
         message, seconds = report.running_message, report.running_for
         if process.is_alive and message and seconds > (report.time_limit or 0):
-            cohort = _cohort(State.STARTED, seconds, _example(message, process.name))
+            cohort = _cohort(MessageState.IN_FLIGHT, seconds, _example(message, process.name))
             yield cohort, seconds if is_waited_for else report.prefetched_for
 
 
@@ -121,8 +121,8 @@ def _unfinished(reports: _Reports, now: datetime, *, is_waited_for: bool) -> Ite
         seconds = min(last.due_at, 0) - min(each.first_at for each, _ in known)
         has_crashed = all(each.cause == Cause.CRASHED for each, _ in known)
         is_postponed = last.cause in (Cause.HANDLER_POSTPONED, Cause.SERVICE_DOWN)
-        state = State.POSTPONED if is_postponed else State.RETRYING
-        message = Attempted(last.id, last.topic, last.attempt - (state is State.POSTPONED))
+        state = MessageState.SCHEDULED if is_postponed else MessageState.RETRYING
+        message = Attempted(last.id, last.topic, last.attempt - (state is MessageState.SCHEDULED))
         cohort = replace(
             _cohort(state, seconds, _example(message, worker, last.error)),
             was_interrupted=has_crashed,
@@ -140,7 +140,7 @@ def _example(message: Attempted, worker: str, error: str = "") -> Example:
     return Example(message_id, message.topic, message.attempt, worker, error)
 
 
-def _cohort(state: State, seconds: float, example: Example | None = None) -> Cohort:
+def _cohort(state: MessageState, seconds: float, example: Example | None = None) -> Cohort:
     age = timedelta(seconds=seconds)
     return Cohort(
         state=state,

@@ -44,6 +44,7 @@ from django_outbox.models import (
 from django_outbox.models.paused import of_topics, stored_pauses
 from django_outbox.models.processes import relay_label
 from django_outbox.operations.messages.states import (
+    OUTBOX_STATES,
     MessageState,
     blocking_the_oldest,
     waiting_for_outage,
@@ -82,7 +83,7 @@ def count_messages(
     # in a part of the table that has no matching rows.
     states: dict[str, _Query] = {
         state.value: _indexed(messages, state)
-        for state in MessageState
+        for state in OUTBOX_STATES
         if state not in (MessageState.BLOCKED, MessageState.OTHER_KIND)
     }
     states["outage"] = waiting_for_outage(messages)
@@ -722,7 +723,7 @@ def stats_of_due(alias: str, ids: Sequence[Any] | None, now: datetime) -> Stats:
         return collect_stats(database=alias, with_calls=False)
     # A condition on the status would let the database read the index of pending messages again.
     due = OutboxMessage.objects.using(alias).filter(id__in=ids).order_by()
-    counts = {state.value: Count(0, is_estimate=True) for state in MessageState}
+    counts = {state.value: Count(0, is_estimate=True) for state in OUTBOX_STATES}
     counts["ready"] = Count(list(due.values_list("attempts", flat=True)).count(0))
     since = _due_since(due)
     return Stats(now, counts, None if since is None else max(now - since, timedelta(0)))

@@ -29,8 +29,6 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import Coalesce, Concat, Least
-from django.utils.functional import Promise
-from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import STALL_CAUSES
 from django_outbox.databases import database_for, outbox_alias
@@ -38,38 +36,38 @@ from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
+from django_outbox.deliveries import conditions
 from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS
 from django_outbox.models import Delivery, Destination, DestinationKind, Status
 from django_outbox.models.deliveries import LANE_ORDER
 from django_outbox.models.paused import Paused, read_pauses
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.operations.messages.states import (
+    WORST_FIRST,
+    MessageState,
+    deliveries_in,
+    delivery_rank,
+)
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, Subject, in_seconds
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.waits import due_since, in_grace_period
 
-#: The states that operators see, by the names that URLs, JSON and metrics use.
+#: The states that are counted, by the names that URLs, JSON and metrics use.
 STATES: Final = {
-    "due": State.DUE,
-    "running": State.STARTED,
-    "blocked": State.BLOCKED,
-    "retrying": State.RETRYING,
-    "postponed": State.POSTPONED,
-    "paused": State.PAUSED,
-    "dead": State.DEAD,
-}
-LABELS: Final[dict[str, Promise]] = {
-    "due": _("due"),
-    "running": _("running"),
-    "blocked": _("blocked"),
-    "retrying": _("retrying"),
-    "postponed": _("scheduled"),
-    "paused": _("paused"),
-    "dead": _("dead"),
+    each.delivery_name: each
+    for each in (
+        MessageState.READY,
+        MessageState.IN_FLIGHT,
+        MessageState.BLOCKED,
+        MessageState.RETRYING,
+        MessageState.SCHEDULED,
+        MessageState.PAUSED,
+        MessageState.DEAD,
+    )
 }
 #: The states of a delivery that waits only for its next attempt.
-WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
+WAITING: Final = (MessageState.READY, MessageState.RETRYING, MessageState.SCHEDULED)
 #: The ``kind`` of the tallies of a Django task or a durable Celery task.
 TASK: Final = "task"
 
@@ -82,7 +80,7 @@ _EXAMPLES: Final = 5_000
 #: Deliveries with at least this many attempts are in the same cohort.
 MANY_ATTEMPTS: Final = 3
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER, DestinationKind.UNHANDLED)
-_IS_DUE: Final = State.DUE.condition | State.CLAIMED.condition
+_IS_DUE: Final = deliveries_in(MessageState.READY)
 type _Rows = QuerySet[Any, Any]
 
 
@@ -103,9 +101,11 @@ class Example(NamedTuple):
 class Cohort:
     """The deliveries of one destination and task that have the same state and a similar past."""
 
-    state: State
+    state: MessageState
     attempts: int
     """The number of attempts that each has used, up to ``MANY_ATTEMPTS``. A running attempt is included."""
+    is_leased: bool = False
+    """Whether a worker has claimed them. Until it starts them, they still count as due."""
     was_interrupted: bool = False
     """Whether the last attempt that ended has no result, because its process died or lost the lease."""
     is_unknown: bool = False
@@ -203,10 +203,10 @@ class Tallies(Subject):
         is_refused = self.kind == DestinationKind.PUBLISHER and (
             cohort.is_unknown or cohort.cause in STALL_CAUSES
         )
-        is_held = self.kind != DestinationKind.PUBLISHER and cohort.state is State.RETRYING
+        is_held = self.kind != DestinationKind.PUBLISHER and cohort.state is MessageState.RETRYING
         return cohort.state in WAITING and (cohort.attempts > 0 or is_refused or is_held)
 
-    def cause_of(self, *states: State) -> str:
+    def cause_of(self, *states: MessageState) -> str:
         """Return the most frequent ``Cause`` of the deliveries in these states, or an empty string."""
         causes = Counter[str]()
         for each in self.cohorts:
@@ -235,12 +235,12 @@ def with_all_calls(tallies: Mapping[tuple[str, str], Tallies], own: Tallies) -> 
     return replace(own, cohorts=(*own.cohorts, *waiting))
 
 
-def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
-    # A delivery that a worker has only prefetched still waits.
-    waiting = (State.DUE, State.CLAIMED)
-    if state == "due":
-        return () if is_paused else waiting
-    return (STATES[state], *(waiting if is_paused and state == "paused" else ()))
+def _states_of(state: str, *, is_paused: bool) -> tuple[MessageState, ...]:
+    if is_paused and state == "due":
+        return ()
+    if is_paused and state == "paused":
+        return (MessageState.PAUSED, MessageState.READY)
+    return (STATES[state],)
 
 
 @read_once
@@ -271,13 +271,13 @@ def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[De
     if state is None:
         return rows
     if state not in ("due", "paused"):
-        return rows.filter(STATES[state].condition)
+        return rows.filter(deliveries_in(STATES[state]))
     paused = read_pauses(alias)
     stopped = paused.consumers & ids.keys() if kind == DestinationKind.CONSUMER else ()
     is_held = paused.has_topic | Q(destination_id__in=[ids[each] for each in stopped])
     if state == "due":
         return rows.filter(_IS_DUE, ~is_held)
-    return rows.filter(State.PAUSED.condition | (_IS_DUE & is_held))
+    return rows.filter(conditions.PAUSED | (_IS_DUE & is_held))
 
 
 def task_name(topic: str, queue: str) -> str:
@@ -331,7 +331,9 @@ def count_deliveries(
 
 def _joined(*namesakes: Tallies) -> Tallies:
     """Add up a Django task and a durable task with one name, as after moving it from one kind to the other."""
-    busier = max(namesakes, key=lambda it: it.tally(lambda e: e.state != State.DONE).count.number)
+    busier = max(
+        namesakes, key=lambda it: it.tally(lambda e: e.state != MessageState.HANDLED).count.number
+    )
     cohorts = tuple(cohort for each in namesakes for cohort in each.cohorts)
     return replace(
         busier, cohorts=cohorts, capped=frozenset().union(*(e.capped for e in namesakes))
@@ -377,7 +379,7 @@ def _parts(
         + [Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
         Status.DEAD.value: [Q()],
     }
-    for status, conditions in ranges.items():
+    for status, filters in ranges.items():
         few = []
         for each in destinations:
             if getattr(each, f"many_{status}"):
@@ -385,7 +387,7 @@ def _parts(
                 if each.id in tasks:
                     large.append(own.order_by())
                 else:
-                    limited += [own.filter(it)[: figures.COUNTED] for it in conditions]
+                    limited += [own.filter(it)[: figures.COUNTED] for it in filters]
             elif getattr(each, f"any_{status}"):
                 few.append(each.id)
         if few:
@@ -398,7 +400,7 @@ def _parts(
 
 
 _KEY: Final = (
-    *("owner", "task_topic", "task_queue", "has_blocked_status", "state"),
+    *("owner", "task_topic", "task_queue", "has_blocked_status", "state_rank", "is_leased"),
     *("tries", "is_interrupted", "is_unknown", "is_blocking", "cause"),
 )
 _AGGREGATES: Final = (
@@ -418,12 +420,9 @@ def _described(
         is_task = Q(destination_id__in=task_destinations or [0])
         return Case(When(is_task, then=F(column)), default=Value(""), output_field=CharField())
 
-    is_started = State.STARTED.condition
-    ended = (State.DONE, State.DEAD)
-    states = (*ended, State.DUE, State.STARTED, State.CLAIMED, State.BLOCKED, State.PAUSED)
+    is_started = conditions.STARTED
     may_block = Q(
-        Q(status__in=(Status.PENDING, Status.BLOCKED))
-        | Q(State.DEAD.condition, blocks_when_dead=True),
+        Q(status__in=(Status.PENDING, Status.BLOCKED)) | Q(conditions.DEAD, blocks_when_dead=True),
         Q(started_at__isnull=False) | ~Q(last_cause=""),
         ordering_key__isnull=False,
     )
@@ -438,19 +437,17 @@ def _described(
         task_topic=of_task("topic"),
         task_queue=of_task("queue"),
         has_blocked_status=flag(Q(status=Status.BLOCKED)),
-        state=Case(
-            When(paused.has_topic & _IS_DUE, then=Value(State.PAUSED.value)),
-            default=State.among(*states, State.RETRYING, default=State.POSTPONED),
-        ),
+        state_rank=delivery_rank(is_held=paused.has_topic),
+        is_leased=flag(Q(lease_expires_at__gt=DatabaseNow())),
         tries=Least("attempts", MANY_ATTEMPTS, output_field=IntegerField()),
         is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
         is_unknown=flag(Q(unroutable_since__isnull=False)),
         is_blocking=Case(When(may_block, then=Exists(followers)), default=False),
         cause=F("last_cause"),
         since=Case(
-            When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
+            When(conditions.DEAD, then=Coalesce("finished_at", "created_at")),
             When(is_started, then=Coalesce("last_attempted_at", "created_at")),
-            When(State.PAUSED.condition, then="created_at"),
+            When(conditions.PAUSED, then="created_at"),
             in_grace_period(),
             When(IS_DUE, then=due_at),
             default=Coalesce("started_at", "created_at"),
@@ -474,19 +471,22 @@ def _cohorts(
     with database_for(alias).reading_many():
         groups = oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES, large)
     rows = [dict(zip(columns, row, strict=True)) for row in groups]
+    for row in rows:
+        row["state"] = WORST_FIRST[int(row["state_rank"])]
     tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
-    named = [row["id"] for row in tried if row["state"] != State.DONE]
-    waiting = (State.DUE, State.CLAIMED, State.BLOCKED)
+    named = [row["id"] for row in tried if row["state"] != MessageState.HANDLED]
+    waiting = (MessageState.READY, MessageState.BLOCKED)
     due = {
         row["id"]
         for row in rows
-        if row["state"] in waiting or (row["state"] == State.POSTPONED and row["is_unknown"])
+        if row["state"] in waiting or (row["state"] == MessageState.SCHEDULED and row["is_unknown"])
     }
     examples, due_times = _details(alias, named, due)
     found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))
     for row in rows:
         cohort = Cohort(
-            state=State(row["state"]),
+            state=row["state"],
+            is_leased=bool(row["is_leased"]),
             attempts=int(row["tries"]),
             was_interrupted=bool(row["is_interrupted"]),
             is_unknown=bool(row["is_unknown"]),

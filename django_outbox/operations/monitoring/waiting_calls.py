@@ -17,8 +17,7 @@ from django_outbox.databases.clock import as_moment
 from django_outbox.databases.parking import IS_DUE
 from django_outbox.messages.routing import DJANGO_TASKS, TASK_CONSUMERS, Kind, TopicSelection
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages.delivery_states import State
-from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE
+from django_outbox.operations.messages.states import WAITS_FOR_OUTAGE, MessageState
 from django_outbox.operations.messages.task_names import is_call, runner_of, task_of
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
@@ -52,10 +51,10 @@ def _cohorts(
     pending = OutboxMessage.objects.using(alias).pending()
     rows = pending.filter(calls, Q(attempts=0) | Q(is_paused=True)).annotate(
         state=Case(
-            When(IS_DUE, then=Value(State.DUE.value)),
-            When(is_paused=True, then=Value(State.PAUSED.value)),
-            When(WAITS_FOR_OUTAGE, then=Value(State.RETRYING.value)),
-            default=Value(State.POSTPONED.value),
+            When(IS_DUE, then=Value(MessageState.READY.value)),
+            When(is_paused=True, then=Value(MessageState.PAUSED.value)),
+            When(WAITS_FOR_OUTAGE, then=Value(MessageState.RETRYING.value)),
+            default=Value(MessageState.SCHEDULED.value),
         ),
         queue=Case(
             When(kind=Kind.DURABLE_TASK, then=KT("payload__queue_name")), output_field=TextField()
@@ -65,8 +64,9 @@ def _cohorts(
     groups = rows.values_list("topic", "queue", "state").annotate(number=Count("id"), since=since)
     for topic, queue, state, number, oldest in groups:
         in_topic = topic.removeprefix(f"{DJANGO_TASKS}.").removesuffix(f".{task_of(topic)}")
+        is_held = state == MessageState.READY and topic in paused
         cohort = Cohort(
-            state=State.PAUSED if state == State.DUE and topic in paused else State(state),
+            state=MessageState.PAUSED if is_held else MessageState(state),
             attempts=0,
             task_queue=str(queue or in_topic),
             is_in_outbox=True,

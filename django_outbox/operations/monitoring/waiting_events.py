@@ -20,7 +20,6 @@ from django_outbox.deliveries.own_events import routes_for
 from django_outbox.deliveries.unsent import waiting_events
 from django_outbox.messages.routing import TASK_CONSUMERS, TopicSelection, subscribes
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import is_call
 from django_outbox.operations.monitoring.figures import COUNTED, Count
@@ -89,7 +88,7 @@ def with_events_in_outbox(stats: Stats, own: Tallies) -> Tallies:
     events = events_for(stats, own.kind, own.name)
     cohorts = (
         Cohort(
-            state=State.DUE,
+            state=MessageState.READY,
             attempts=0,
             is_in_outbox=True,
             number=each.count.number,

@@ -24,6 +24,7 @@ from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.rows import chunks
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -42,13 +43,13 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.models.paused import PauseWatch
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
     without_bodies,
 )
 from django_outbox.operations.messages.received_replays import destinations_of_received
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.messages.task_names import runner_of, task_of
 from django_outbox.operations.receivers import (
     called_tasks,
@@ -61,9 +62,9 @@ from django_outbox.operations.receivers import (
 INSPECTED = 10_000
 #: The most names in one line.
 _NAMES: Final = 30
-#: The status of a delivery, or ``started`` while its handler runs.
+#: The status of a delivery, or ``in_flight`` while its handler runs.
 _STATUS: Final = Case(
-    When(State.STARTED.condition, then=Value(State.STARTED.value)),
+    When(conditions.STARTED, then=Value(MessageState.IN_FLIGHT.value)),
     default="status",
     output_field=CharField(),
 )
@@ -333,7 +334,7 @@ def _unchanged(place: Place, status: str) -> Fate:
     """Return the fate of a delivery that the action leaves alone."""
     if status == Status.DONE:
         return Fate.HANDLED if place.kind == DestinationKind.CONSUMER else Fate.SENT
-    if status == State.STARTED:
+    if status == MessageState.IN_FLIGHT:
         return Fate.RUNNING
     if status == Status.DEAD:
         return Fate.STAYS_DEAD

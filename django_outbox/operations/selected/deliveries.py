@@ -12,12 +12,12 @@ from django.db.models import Count, Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Substr
 
 from django_outbox.databases import outbox_alias
+from django_outbox.deliveries import conditions
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Destination, Status
 from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import DISCARD, RESTORE, Action, Changed, id_chunks
 from django_outbox.operations.messages.deliveries import applies_to, recall_successes
-from django_outbox.operations.messages.delivery_states import State
 from django_outbox.operations.messages.forgotten import Include, forgotten_deliveries
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.selected.audience import Audience
@@ -118,7 +118,7 @@ class SelectedDeliveries:
         """Return the ids of the messages whose deliveries the action changes, or counts as skipped."""
         rows = self.applicable()
         if self.action is DISCARD:
-            rows |= self.rows.filter(State.STARTED.condition)
+            rows |= self.rows.filter(conditions.STARTED)
         return set(rows.values_list("message_id", flat=True))
 
     def apply(self, reason: str, progress: OnProgress) -> Changed:
@@ -175,5 +175,5 @@ class SelectedDeliveries:
 
     def _skipped(self) -> Changed:
         if self.action is DISCARD:
-            return Changed(running=self.rows.filter(State.STARTED.condition).count())
+            return Changed(running=self.rows.filter(conditions.STARTED).count())
         return Changed(forgotten=self.forgotten().count())

@@ -4,8 +4,9 @@ from collections import Counter
 from itertools import product
 
 import pytest
+from django.db.models import Q
 
-from django_outbox.operations.messages.delivery_states import State
+from django_outbox.deliveries import conditions
 from tests.contract.model.operators import (
     ACTIONS,
     STATES,
@@ -28,4 +29,6 @@ def test_every_action_is_right_in_the_state(place, state, database, monkeypatch)
 
 
 def test_no_state_of_a_delivery_is_left_out():
-    assert set(State) <= STATES[CONSUMER].keys()
+    filters = {name.lower() for name, it in vars(conditions).items() if isinstance(it, Q)}
+    parts = {name for name in filters if name.startswith(("_", "is_"))} | {"open", "unleased"}
+    assert filters - parts <= STATES[CONSUMER].keys()

@@ -17,7 +17,7 @@ from django_outbox.admin import lists, paginator
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages import counts, search, states
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import OUTBOX_STATES
 from tests.integration.admin.conftest import LIST
 from tests.support.bulk_rows import fill, text
 from tests.support.databases import on_postgresql
@@ -87,7 +87,7 @@ def crowd(published: int, dead: int, pending: int) -> None:
 
 
 def look_at_every_list(client: Client, most: int) -> None:
-    tabs = ["", *(f"state={state}" for state in MessageState)]
+    tabs = ["", *(f"state={state}" for state in OUTBOX_STATES)]
     queries = ["&".join(parts) for parts in itertools.product(tabs, [*FILTERS, *SEARCHES])]
     for query in queries:
         with reads() as statements:
@@ -100,7 +100,7 @@ def look_at_every_list(client: Client, most: int) -> None:
 
 def look_at_the_rest(client: Client, most: int) -> None:
     """The pages of messages, the dashboard, the search, and the confirmation of everything."""
-    for state in MessageState:
+    for state in OUTBOX_STATES:
         message = state.messages(OutboxMessage.objects.all()).order_by("-id").first()
         if message is None:
             continue

@@ -18,7 +18,7 @@ from django.views.debug import ExceptionReporter
 from django_outbox.admin import OutboxMessageAdmin
 from django_outbox.admin.paginator import COUNTED, CappedPaginator
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import OUTBOX_STATES
 from tests.integration.admin.conftest import (
     LIST,
     NAME,
@@ -122,7 +122,7 @@ def test_the_list_takes_a_few_statements_and_fetches_no_payload(browse):
         with CaptureQueriesContext(connection) as queries:
             assert client.get(f"{LIST}{query}").status_code == 200
         ours = [q["sql"] for q in queries if "django_outbox_outboxmessage" in q["sql"]]
-        assert len(ours) <= 3 + 3 * len(MessageState), query  # For the rows, and for each count.
+        assert len(ours) <= 3 + 3 * len(OUTBOX_STATES), query  # For the rows, and for each count.
         assert not any("payload" in sql or "headers" in sql for sql in ours)
         assert all(f"LIMIT {COUNTED}" in sql for sql in ours if "COUNT(" in sql)
 

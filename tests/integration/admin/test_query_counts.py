@@ -9,7 +9,6 @@ from django.db import connection
 from django.urls import reverse
 from django.utils import timezone
 
-from django_outbox.admin.deliveries import STATE_LABELS
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import steps_of, visible_destinations, visible_status
 from django_outbox.brokers.celery.events.received_call import Properties, ReceivedCall
@@ -24,7 +23,8 @@ from django_outbox.operations.dead_letters import table
 from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.queues import OF_CELERY
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.outcomes import OUTCOMES
+from django_outbox.operations.messages.states import DELIVERY_STATES
 from django_outbox.transports.headers import QUEUE
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 from tests.support.celery_shop import shop
@@ -106,7 +106,7 @@ def lists():
     for model in admin.site._registry:
         if model._meta.app_label.startswith("django_outbox"):
             yield reverse(f"admin:{model._meta.app_label}_{model._meta.model_name}_changelist")
-    for state in MessageOutcome.values:
+    for state in OUTCOMES:
         yield f"{LIST}?state={state}"
     for query in ("topic=c0.*", "task=shop.c0", "error=KeyError", "aggregate=invoice:7"):
         yield f"{LIST}?{query}"
@@ -121,7 +121,7 @@ def lists():
 def lists_of_deliveries():
     """Yield the URL of each tab of a consumer, of a task, and of all durable tasks."""
     for page in ("consumer/?name=c0", "task/?name=shop.c0", "consumer/?name=celery-tasks"):
-        for state in STATE_LABELS:
+        for state in DELIVERY_STATES:
             yield f"{LIST}consumers/{page}&state={state}"
 
 

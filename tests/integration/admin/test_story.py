@@ -347,7 +347,7 @@ def test_the_story_is_found_on_mongodb(database, outbox_settings, monkeypatch):
         sent = enqueue("order.placed", {})
     Relay().drain()
     row = with_state(OutboxMessage.objects.filter(pk=sent.pk)).get()
-    found = {each.name: each.progress for each in story_of(row, database.alias).receivers}
+    found = {each.name: each.state for each in story_of(row, database.alias).receivers}
     assert found == {"default": "retrying", "ledger": "retrying", "stock": "handled"}
     [caused] = causation.caused_by(row, OutboxMessage.objects.all()).messages
     assert causation.cause_of(caused, OutboxMessage.objects.all()) == row

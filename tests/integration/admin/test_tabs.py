@@ -1,5 +1,7 @@
 """The tabs' counts agree with their lists, and rows say where a message is."""
 
+from datetime import timedelta
+
 import pytest
 from django.contrib.auth.models import User
 from django.db import connection
@@ -11,8 +13,8 @@ from django.utils import timezone
 from django_outbox.admin.lists import query_string
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.messages import counts
-from django_outbox.operations.messages.outcomes import MessageOutcome
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from tests.integration.admin.conftest import LIST, make, one_in_every_state
 from tests.support.celery_shop import shop
@@ -98,9 +100,11 @@ def test_queries_do_not_grow_with_tasks_or_rows(durable, browse):
 def test_a_revoked_call_says_so_wherever_it_is(durable, browse):
     calls = in_outbox() + in_outbox(status="dead") + delivered() + delivered(status="dead")
     calls += delivered(status="discarded", last_cause="stopped")
-    delivered(status="done"), delivered(status="dead", requeues=1)
+    revoked_at = timezone.now()
+    delivered(status="done")
+    delivered(status="dead", requeues=1, requeued_at=revoked_at + timedelta(seconds=1))
     OutboxMessage.objects.update(
-        payload={"task": "shop.mail", "queue_name": "mail"}, revoked_at=timezone.now()
+        payload={"task": "shop.mail", "queue_name": "mail"}, revoked_at=revoked_at
     )
     found = [each.summary for each in listing().result_list]
     assert [each.state for each in found] == ["dead", "handled", *["revoked"] * 5]
@@ -120,7 +124,7 @@ def test_the_age_of_a_call_is_that_of_its_delivery(durable):
 def test_an_empty_tab_takes_no_query_beyond_its_candidates(durable, django_assert_num_queries):
     counter = counts.MessageCounter(OutboxMessage.objects.all())
     with django_assert_num_queries(2):
-        assert counter.counts([Selection(outcome=MessageOutcome.DISCARDED)]) == [Count(0)]
+        assert counter.counts([Selection(outcome=MessageState.DISCARDED)]) == [Count(0)]
 
 
 @pytest.mark.parametrize("consumers", [1, 2])
@@ -180,7 +184,7 @@ def test_a_paused_call_is_paused_at_its_receiver(durable, browse, target):
     for each in calls:
         page = client.get(f"{LIST}{each.pk}/change/").context
         assert "paused" in page["badge"]
-        assert [it.receiver.progress for it in page["receivers"]] == ["paused"]
+        assert [it.receiver.state for it in page["receivers"]] == ["paused"]
 
 
 def test_the_topic_that_a_row_shows_can_be_searched_for(durable, browse):

@@ -10,7 +10,7 @@ from django_outbox.contrib.celery import cancel_task
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages import search
-from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.outcomes import OUTCOMES
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, browse, hidden, make, to_the_end
@@ -72,7 +72,7 @@ def test_each_tab_lists_the_messages_that_have_its_badge(operator, calls, monkey
     calls["unknown"] = in_outbox(status="published", published_at=timezone.now())
     states = {each: state for state, own in calls.items() for each in own}
     assert listed(operator) == states
-    for tab in MessageOutcome:
+    for tab in OUTCOMES:
         names = ("discarded", "expired", "stopped") if tab == "discarded" else tab.parts
         expected = {each: state for each, state in states.items() if state in names}
         assert listed(operator, f"state={tab}") == expected

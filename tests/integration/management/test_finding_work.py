@@ -20,7 +20,7 @@ from django_outbox.models import (
     Status,
     StoredDeadLetter,
 )
-from django_outbox.operations.messages.outcomes import MessageOutcome
+from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.requeue import requeue
 from tests.support.celery_shop import shop
 from tests.support.databases import (
@@ -210,7 +210,7 @@ def test_each_id_that_is_left_unchanged_is_named_with_its_state(durable, command
     said = run(*f"outbox_{command}".split(), "--id", *ids, *dry_run)
     assert said.count("Not selected") == 3
     assert f"{handled.message_id}, whose state is handled." in said
-    assert f"{waiting.message_id}, whose state is {MessageOutcome.READY.label}." in said
+    assert f"{waiting.message_id}, whose state is {MessageState.READY.label}." in said
     assert f"{unknown}, which is not in this outbox." in said
 
 

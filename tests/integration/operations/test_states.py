@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings as settings_in_force
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import OutboxMessage, Status
+from django_outbox.operations.messages.states import OUTBOX_STATES, state_of, with_state
 from django_outbox.relay.claim import limits_of
 from tests.support.databases import on_every_database
 from tests.support.stored import backing_off, in_flight, lapsed, scheduled, stored
@@ -27,6 +32,30 @@ def test_each_pending_message_is_in_one_state(database):
     back = lapsed()
     assert set(OutboxMessage.objects.retrying()) == {rows["retrying"], back}
     assert OutboxMessage.objects.pending().count() == 6
+
+
+def test_the_filter_of_each_state_finds_the_messages_that_have_it(database):
+    every = OutboxMessage.objects.all()
+    waits_for_outage = every.filter(pk=stored().pk)
+    waits_for_outage.update(
+        last_cause=Cause.SERVICE_DOWN, available_at=DatabaseNow() + timedelta(minutes=1)
+    )
+    every.filter(pk=stored().pk).update(is_paused=True)
+    for make in (stored, scheduled, backing_off, lapsed, in_flight):
+        make()
+    for status in (Status.PUBLISHED, Status.DEAD, Status.DISCARDED):
+        stored(status)
+    stored(kind="task")
+    backing_off(aggregate=A)
+    blocked = stored(aggregate=A)
+
+    states = {each: state_of(each) for each in with_state(every)}
+    assert set(states.values()) == set(OUTBOX_STATES)
+    for state in OUTBOX_STATES:
+        expected = {each for each in states if states[each] is state}
+        if state == "ready":  # No index tells the blocked messages from the others.
+            expected.add(blocked)
+        assert set(state.messages(every)) == expected, state
 
 
 def test_what_is_settled_is_in_no_state_of_the_pending(database):

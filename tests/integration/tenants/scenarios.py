@@ -250,7 +250,7 @@ def story():
                 row = with_state(OutboxMessage.objects.filter(pk=rows[name].pk)).get()
                 found = story_of(row, outbox_alias()).receivers
                 [notes] = [each for each in found if each.name == "notes"]
-                assert notes.progress == progress
+                assert notes.state == progress
                 assert (notes.failure is not None) == (name == "beta")
                 if notes.failure:
                     assert "not for beta" in traceback_in(notes.failure)
