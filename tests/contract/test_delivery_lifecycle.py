@@ -37,6 +37,7 @@ from django_outbox.operations.messages.states import (
 )
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
@@ -143,6 +144,9 @@ def test_each_delivery_is_in_exactly_one_state():
         assert list(rows.filter(deliveries_in(state))) == [
             each for each, its_name in zip(loaded, names, strict=True) if its_name == name
         ]
+    cohorts = count_deliveries()["consumer", "ledger"].cohorts
+    due = [each for each in cohorts if each.state.delivery_name == "due"]
+    assert sorted(each.is_claimed for each in due) == [False, True]
 
 
 @on_postgresql_and_mysql

@@ -374,7 +374,7 @@ def _has_just_failed(cohort: Cohort) -> bool:
 
 
 def _is_unclaimed(cohort: Cohort) -> bool:
-    return cohort.state is MessageState.READY and not cohort.is_leased
+    return cohort.state is MessageState.READY and not cohort.is_claimed
 
 
 def _task_with_most(row: FlowRow, stats: Stats, matches: Callable[[Cohort], bool]) -> str:

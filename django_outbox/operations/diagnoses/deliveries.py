@@ -148,7 +148,7 @@ def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def call_interrupted(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each durable task with a call whose worker has died, and that no keeper has settled."""
     for tallies in _handlers(stats):
-        due = (it for it in tallies.cohorts if it.state is MessageState.READY and not it.is_leased)
+        due = (it for it in tallies.cohorts if it.state is MessageState.READY and not it.is_claimed)
         found = [it for it in due if it.was_interrupted]
         if tallies.is_durable and (cohort := _first_tried(found)):
             count = _count(tallies, found)

@@ -135,7 +135,9 @@ def _operable() -> QuerySet[Delivery]:
 def _ranked(paused: Paused) -> QuerySet[Any]:
     """Annotate the deliveries with ``rank``, the position of their state in ``WORST_FIRST``."""
     of_consumer = Q(destination__kind=DestinationKind.CONSUMER)
-    is_held = paused.has_topic | Q(of_consumer, destination__name__in=paused.consumers)
+    is_held = None
+    if paused.consumers or paused.topics.rules:
+        is_held = paused.has_topic | Q(of_consumer, destination__name__in=paused.consumers)
     return _operable().annotate(rank=delivery_rank(is_held=is_held, is_published=~of_consumer))
 
 

@@ -81,6 +81,9 @@ _EXAMPLES: Final = 5_000
 MANY_ATTEMPTS: Final = 3
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER, DestinationKind.UNHANDLED)
 _IS_DUE: Final = deliveries_in(MessageState.READY)
+#: The rank of due deliveries that are claimed. With one more column to group by, PostgreSQL would sort
+#: the whole backlog.
+_CLAIMED: Final = -1
 type _Rows = QuerySet[Any, Any]
 
 
@@ -104,8 +107,8 @@ class Cohort:
     state: MessageState
     attempts: int
     """The number of attempts that each has used, up to ``MANY_ATTEMPTS``. A running attempt is included."""
-    is_leased: bool = False
-    """Whether a worker has claimed them. Until it starts them, they still count as due."""
+    is_claimed: bool = False
+    """Whether they are due, and a worker has prefetched them."""
     was_interrupted: bool = False
     """Whether the last attempt that ended has no result, because its process died or lost the lease."""
     is_unknown: bool = False
@@ -400,7 +403,7 @@ def _parts(
 
 
 _KEY: Final = (
-    *("owner", "task_topic", "task_queue", "has_blocked_status", "state_rank", "is_leased"),
+    *("owner", "task_topic", "task_queue", "has_blocked_status", "state_rank"),
     *("tries", "is_interrupted", "is_unknown", "is_blocking", "cause"),
 )
 _AGGREGATES: Final = (
@@ -437,8 +440,10 @@ def _described(
         task_topic=of_task("topic"),
         task_queue=of_task("queue"),
         has_blocked_status=flag(Q(status=Status.BLOCKED)),
-        state_rank=delivery_rank(is_held=paused.has_topic),
-        is_leased=flag(Q(lease_expires_at__gt=DatabaseNow())),
+        state_rank=Case(
+            When(conditions.CLAIMED & ~paused.has_topic, then=_CLAIMED),
+            default=delivery_rank(is_held=paused.has_topic),
+        ),
         tries=Least("attempts", MANY_ATTEMPTS, output_field=IntegerField()),
         is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
         is_unknown=flag(Q(unroutable_since__isnull=False)),
@@ -472,7 +477,8 @@ def _cohorts(
         groups = oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES, large)
     rows = [dict(zip(columns, row, strict=True)) for row in groups]
     for row in rows:
-        row["state"] = WORST_FIRST[int(row["state_rank"])]
+        rank = int(row["state_rank"])
+        row["state"] = MessageState.READY if rank == _CLAIMED else WORST_FIRST[rank]
     tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
     named = [row["id"] for row in tried if row["state"] != MessageState.HANDLED]
     waiting = (MessageState.READY, MessageState.BLOCKED)
@@ -486,7 +492,7 @@ def _cohorts(
     for row in rows:
         cohort = Cohort(
             state=row["state"],
-            is_leased=bool(row["is_leased"]),
+            is_claimed=row["state_rank"] == _CLAIMED,
             attempts=int(row["tries"]),
             was_interrupted=bool(row["is_interrupted"]),
             is_unknown=bool(row["is_unknown"]),
