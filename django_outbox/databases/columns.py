@@ -72,7 +72,7 @@ class IndexedBooleanField(_BooleanField):
 
 
 @IndexedBooleanField.register_lookup
-class _Is(Exact):  # type: ignore[type-arg]  # It is generic only in the type stubs.
+class _Is(Exact):
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         # Django would write "NOT column", for which SQLite uses no index.
         column, params = self.process_lhs(compiler, connection)

@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 from django.utils import translation
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.causes import Cause
+from django_outbox.causes import CANCELLING_CAUSES, Cause
 from django_outbox.consumers.inbox import inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.registry import Mode, consumer_named
 from django_outbox.databases import outbox_alias
@@ -181,7 +181,9 @@ def outcome_of(delivery: Delivery) -> StopOutcome:
         return StopOutcome.FINISHED
     if delivery.status in (Status.PENDING, Status.BLOCKED):
         return StopOutcome.REQUESTED
-    if delivery.last_cause != Cause.STOPPED:
+    # A later cancellation replaces the cause.
+    is_cancelled_since = delivery.stop_requested_at and delivery.last_cause in CANCELLING_CAUSES
+    if delivery.last_cause != Cause.STOPPED and not is_cancelled_since:
         return StopOutcome.ALREADY_ENDED
     if delivery.started_at is None:
         return StopOutcome.NOT_STARTED

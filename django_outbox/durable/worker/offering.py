@@ -27,7 +27,7 @@ from django_outbox.databases.clock import (
 )
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries import conditions
-from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, taken_places
+from django_outbox.deliveries.limits import EARLY, RECOUNT, create_quota, limits_of, taken_places
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.broker_options import groups_of
@@ -121,9 +121,10 @@ class Offering:
             destination_id=lane.destination_id
         )
         quota = quotas.filter(task=lane.limited_task).first()
-        recount = RECOUNT.total_seconds()
         if quota is None:
-            return _Allowance(1, recount)
+            create_quota(self._store, lane.destination_id, lane.limited_task)
+            quota = quotas.get(task=lane.limited_task)
+        recount = RECOUNT.total_seconds()
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
             if self._taking and quota.max_rate:
                 self._taking.await_rate(lane, wait)

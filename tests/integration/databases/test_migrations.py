@@ -50,6 +50,8 @@ def test_the_tables_go_and_come_back(database: Database) -> None:
 def test_building_indexes_can_be_repeated_after_it_was_interrupted(database: Database) -> None:
     call_command("migrate", "django_outbox", "0009", fake=True, verbosity=0)
     migrate("0010")
+    call_command("migrate", "django_outbox", "0053", fake=True, verbosity=0)
+    migrate("0054")
     call_command("migrate", fake=True, verbosity=0)
     test_each_database_has_the_indexes_it_can_have(database)
 
@@ -88,8 +90,8 @@ def test_each_database_has_the_indexes_it_can_have(database: Database) -> None:
         "tag": ["index_tag", "id"],
     }
     if database.vendor == "mysql":
-        due, busy = ["status", "available_at", "id"], ["status", "attempts"]
-        tasks = ["status", "niceness", "available_at", "id"]
+        due, busy = ["status", "is_paused", "available_at", "id"], ["status", "attempts"]
+        tasks = ["status", "is_paused", "niceness", "available_at", "id"]
         assert columns == {**everywhere, "due": due, "busy": busy, "tasks": tasks}
         return
     if database.vendor == "postgresql":
@@ -97,11 +99,11 @@ def test_each_database_has_the_indexes_it_can_have(database: Database) -> None:
     assert columns == {
         **everywhere,
         "call": ["correlation_id"],
-        "due": ["available_at", "id"],
-        "tasks": ["niceness", "available_at", "id"],
+        "due": ["is_paused", "available_at", "id"],
+        "tasks": ["is_paused", "niceness", "available_at", "id"],
         "busy": ["aggregate_type", "aggregate_id", "id"],
         "dead": ["aggregate_type", "aggregate_id", "id"],
-        "fresh": ["aggregate_id", "aggregate_type", "available_at"],
+        "fresh": ["aggregate_id", "aggregate_type", "is_paused", "available_at"],
         "set_aside": ["status", "published_at", "id"],
     }
     assert set(partial_indexes(database)) >= {f"django_outbox_{name}" for name in columns}

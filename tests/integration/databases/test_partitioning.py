@@ -113,8 +113,9 @@ def test_a_migration_indexes_each_partition_without_blocking_writes(months):
     finally:
         with CaptureQueriesContext(connection) as queries:
             call_command("migrate", "django_outbox", verbosity=0)
+    # Three indexes are added, and three are replaced.
     built = [each for each in queries if "CREATE INDEX CONCURRENTLY" in each["sql"]]
-    assert len([each for each in built if TABLE in each["sql"]]) == 3 * len(names(months))
+    assert len([each for each in built if TABLE in each["sql"]]) == 6 * len(names(months))
     assert counts() == before
     # The run was interrupted before Django had recorded it.
     call_command("migrate", "django_outbox", "0034", verbosity=0)

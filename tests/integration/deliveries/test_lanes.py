@@ -186,7 +186,7 @@ def test_a_notified_lane_is_offered_once_and_only_if_no_scan_is_needed():
     watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
-    ordinary, urgent = '[[1, "ledger", "", 0, 5]]', '[[1, "ledger", "", -9, 5]]'
+    ordinary, urgent = '[[1, "ledger", "", 0, 5, ""]]', '[[1, "ledger", "", -9, 5, ""]]'
 
     watching.note_notifications([ordinary])
     assert watching.announced([]) is None, "its consumer is paused"

@@ -94,7 +94,7 @@ def test_waiting_tasks_continue_after_a_rollback_has_dropped_their_quota():
 
 def test_a_backlog_of_limited_tasks_is_never_in_the_way_of_other_tasks():
     export.enqueue("a"), render.enqueue("b"), sync.enqueue("c"), publish()
-    assert len(set(Delivery.objects.values_list("niceness"))) == 3
+    assert len(set(Delivery.objects.values_list("limited_task"))) == 3
 
 
 @on_every_database

@@ -507,8 +507,8 @@ def test_a_limited_task_has_its_own_lane_and_follows_the_deployed_code(durable, 
     durable.shop.take()
     pay.delay(10)
     durable.app.tasks[RELAY].apply(throw=True)
-    lanes = Delivery.objects.order_by("id").values_list("niceness", flat=True)
-    assert [each > 0 for each in lanes] == [True, True, True, False]
+    lanes = Delivery.objects.order_by("id").values_list("limited_task", flat=True)
+    assert list(lanes) == ["shop.sms", "shop.sms", "shop.sms", ""]
     durable.work()
     assert sorted(booked()) == [1, 10]
     deploy().delay(4)

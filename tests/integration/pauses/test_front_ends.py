@@ -179,7 +179,7 @@ def test_the_admin_pauses_and_resumes_with_its_own_permission():
     assert active_pauses() == []
 
 
-def test_the_pages_of_messages_show_no_shifted_time():
+def test_the_pages_of_messages_show_a_paused_one_with_its_due_time_unchanged():
     send(1)
     pause(topic="order.#", **WHO)
     Relay().drain()
@@ -188,7 +188,7 @@ def test_the_pages_of_messages_show_no_shifted_time():
     for address in (f"{listing}?state=paused", f"{listing}{message.pk}/change/"):
         content = client.get(address).content.decode()
         assert "order.placed" in content
-        assert f"{message.available_at:%Y-%m}" not in content
+    assert message.available_at == message.created_at
 
 
 def test_each_pause_is_listed_on_its_own_line():

@@ -21,7 +21,7 @@ def test_the_claim_has_no_ordering_or_topic_condition_if_nothing_restricts_it() 
     free = claimable(DIALECT, "t", limits(unordered=EVERY_TOPIC))
     assert free.with_busy == ("", ())
     lease = "(lease_expires_at IS NULL OR lease_expires_at <= NOW())"
-    assert free.condition == (f"{lease} AND kind IN ('event')", ())
+    assert free.condition == (f"is_paused = FALSE AND {lease} AND kind IN ('event')", ())
 
 
 def test_the_claim_reads_dead_rows_only_if_some_topic_blocks_on_dead_messages() -> None:
