@@ -50,6 +50,7 @@ def convert(apps: Any, schema_editor: Any) -> None:
     is_marked = Q(last_error__startswith=NOT_COUNTED) | Q(last_error=ALONE)
     is_expired = Q(status="discarded", last_error=EXPIRED)
     name_errors(messages, Q(is_marked, status="pending") | is_expired, of_message)
+    date_discards(messages)
     if is_mongodb:
         return
     deliveries = apps.get_model("django_outbox", "Delivery").objects.using(connection.alias)
@@ -133,6 +134,22 @@ def of_delivery(status: str, error: str) -> dict[str, Any]:
     if status in ("pending", "blocked") and (found := re.fullmatch(rf"{OVERDUE}(\d+)", error)):
         values["overdue_attempt"] = int(found[1])
     return values
+
+
+def date_discards(messages: Any) -> None:
+    """Mark the calls that an operator has discarded before 0.9.0, so that they can still be restored.
+
+    Those releases have lost the due time of an event, so its discard stays final.
+    """
+    is_call = Q(topic__startswith="django-task.") | Q(topic__startswith="durable-task.")
+    is_explained = (
+        Q(last_error=EXPIRED)
+        | Q(last_error__startswith=CANCELLED)
+        | Q(last_error__startswith=REPLACED)
+    )
+    undated = messages.filter(is_call, ~is_explained, status="discarded", discarded_at=None)
+    for batch in batches(undated):
+        undated.filter(id__in=[row.id for row in batch]).update(discarded_at=F("available_at"))
 
 
 def name_revokes(messages: Any, deliveries: Any) -> None:

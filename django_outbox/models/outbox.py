@@ -222,8 +222,7 @@ class OutboxMessage(models.Model):
     requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
     # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
     replayed_at = models.DateTimeField(_("replayed at"), null=True, blank=True, editable=False)
-    # Set while an operator's discard lasts. Version 0.8.0 leaves it NULL, and forgets an event's due time
-    # and later cancellation, so such an event cannot be restored.
+    # Set while an operator's discard lasts. A message without it cannot be restored.
     discarded_at = models.DateTimeField(_("discarded at"), null=True, blank=True, editable=False)
     # What the operator has typed. It is also set if only a replay was discarded.
     discard_reason = OptionalTextField(_("discard reason"), blank=True, editable=False, null=True)

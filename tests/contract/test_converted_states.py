@@ -8,8 +8,10 @@ from uuid import uuid4
 import pytest
 from django.apps import apps
 
-from django_outbox.deliveries.recovery.stages import Stage, Work, stage_of
+from django_outbox.deliveries.recovery.rules import Verb, may
+from django_outbox.deliveries.recovery.stages import Stage, Work, is_revoked_call, stage_of
 from django_outbox.models import Delivery, Destination, OutboxMessage
+from django_outbox.operations.messages.changes import RESTORE
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
 
 migration = import_module("django_outbox.migrations.0053_convert_states")
@@ -143,3 +145,22 @@ def test_a_limit_leaves_the_niceness(database):
         (100, "shop.mail"),
         (-100, ""),
     ]
+
+
+@on_every_database
+def test_a_call_that_an_early_release_has_discarded_can_still_be_restored(database):
+    call = message(topic="django-task.default.pay", status="discarded")
+    message(topic="order.placed", status="discarded")
+    message(topic=call.topic, status="discarded", last_error=migration.CANCELLED)
+    convert(database)
+    assert list(OutboxMessage.objects.filter(RESTORE.takes)) == [call]
+
+
+@on_every_database
+@pytest.mark.parametrize("topic", ["order.placed", "django-task.default.pay", "durable-task.pay"])
+def test_what_an_old_web_process_cancels_after_the_migration_is_never_restored(database, topic):
+    ended = {"topic": topic, "status": "discarded", "last_error": migration.CANCELLED}
+    delivery(message(**ended).message_id, **ended)
+    assert not OutboxMessage.objects.filter(RESTORE.takes).exists()
+    assert not Delivery.objects.filter(may(Verb.RESTORE, Delivery)).exists()
+    assert not Delivery.objects.filter(is_revoked_call(Delivery)).exists()

@@ -61,7 +61,9 @@ def test_deliveries_are_read_alike_in_python_and_in_the_database():
     causes = ("stopped", "expired", "crashed", "timed_out", "not_stored")
     details += [{"last_cause": each} for each in causes]
     details += ENDINGS
-    for kind, status, each in product(MESSAGES, DELIVERY_STATUSES, details):
+    why = ({}, {"discarded_at": now}, {"last_cause": "expired"})
+    ended = [{**EVENT, "status": "discarded", **each} for each in why]
+    for kind, status, each in product(MESSAGES + ended, DELIVERY_STATUSES, details):
         message = OutboxMessage(message_id=uuid4(), **kind)
         same = {"message_id": message.message_id, "topic": message.topic}
         works.append(Work(message, Delivery(destination=to, status=status, **same, **each), now))

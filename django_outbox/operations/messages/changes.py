@@ -41,7 +41,6 @@ from django_outbox.operations.messages.received_replays import replay_received
 from django_outbox.operations.messages.replay_order import deliver_ahead, deliver_owed, skip_passed
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import Selection, every_message
-from django_outbox.operations.messages.task_names import is_call
 from django_outbox.producer.erased_mail import clear_ended, is_marked
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
@@ -342,8 +341,7 @@ RESTORE = Action(
     REQUEUE.name,
     Verb.RESTORE,
     _restore,
-    # The discard of an event by version 0.8.0 is final.
-    may(Verb.RESTORE, OutboxMessage) & (is_call() | Q(discarded_at__isnull=False)),
+    may(Verb.RESTORE, OutboxMessage) & Q(discarded_at__isnull=False),
     (Status.DISCARDED,),
     skips=skipped_by_requeue,
 )
