@@ -236,7 +236,7 @@ class Claimer:
             claim = self._claim_from(lane, limit, limiter, others)
             if limiter.has_diverted:  # There is a new lane, which may come before the others.
                 self.finder.forget()
-                self._served[lane.destination_id, lane.queue, 0] = monotonic()
+                self._served[lane.destination_id, lane.queue, ""] = monotonic()
                 self.paces[lane.name].used += CLAIM_SECONDS
                 self._is_moving = True
                 return claim

@@ -44,9 +44,9 @@ def test_each_job_and_subject_has_its_own_turns():
 
 
 def test_a_lane_is_announced_for_a_while_after_its_last_announcement():
-    lane = (7, "slow jobs", -3)
+    lane = (7, "slow jobs", -3, "shop.sms")
     announce_lane("default", lane)
-    announce_lane("default", (7, "slow jobs", 0))
+    announce_lane("default", (7, "slow jobs", -3, ""))
     AnnouncedLane.objects.update(announced_at=F("announced_at") - 2 * HOUR)
     announce_lane("default", lane)
     assert announced_lanes("default", HOUR) == [lane]

@@ -59,7 +59,7 @@ def hints_for(lanes: Iterable[Lane], unblock_from: int | None = None) -> Hints:
 
 def lanes_in(hints: Hints) -> list[Lane]:
     """Return the lanes that the hints name."""
-    return [Lane(pk, name, queue, nice, 0.0, *rest) for pk, name, queue, nice, *rest in hints.lanes]
+    return [Lane(*each[:4], 0.0, *each[4:]) for each in hints.lanes]
 
 
 class Waker:
