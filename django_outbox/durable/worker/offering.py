@@ -124,6 +124,9 @@ class Offering:
         if quota is None:
             create_quota(self._store, lane.destination_id, lane.limited_task)
             quota = quotas.get(task=lane.limited_task)
+            now = read_clock(
+                self._outbox.database
+            )  # The row's not_before is the time of its creation.
         recount = RECOUNT.total_seconds()
         if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
             if self._taking and quota.max_rate:
