@@ -43,6 +43,8 @@ def copy_last_call(number):
         "topic",
         "queue",
         "niceness",
+        "limited_task",
+        "is_paused",
         "status",
         "ordering_key",
         "available_at",
