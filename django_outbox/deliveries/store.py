@@ -31,12 +31,11 @@ from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import (
     DURABLE_CONSUMER,
-    NO_TOPIC,
     TASK_CONSUMERS,
     Kind,
     subscribes,
 )
-from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
+from django_outbox.models import Delivery, OutboxMessage, Status
 
 #: The destination id, the task queue, the niceness and the limited task of a lane.
 type LaneKey = tuple[int, str, int, str]
@@ -233,6 +232,14 @@ _LANES_FROM: Final = f"""
 SELECT queue, topic, id FROM {{table}} {{due_index}}
 WHERE {UNPAUSED} AND destination_id = %s AND {{queues}} ORDER BY {{lane_order}} LIMIT %s
 """
+_FIRST_PARKED_TOPICS: Final = """
+SELECT (
+    SELECT topic FROM {table} {due_index}
+    WHERE status = 'pending' AND destination_id = destination.id AND is_paused = TRUE
+    ORDER BY {lane_order} LIMIT 1
+)
+FROM {destinations} AS destination WHERE kind = 'consumer'
+"""
 # With an expression in ORDER BY, no database follows the primary key through all other deliveries.
 _IDS_IN_QUEUES: Final = f"""
 SELECT id FROM {{table}} {{due_index}}
@@ -398,14 +405,9 @@ class DeliveryStore(Lifecycle):
 
     def first_parked_topics(self) -> set[str]:
         """Return the topic of the first parked delivery of each consumer that has any."""
-        parked = self.parked(except_for=NO_TOPIC).filter(destination_id=OuterRef("pk"))
-        consumers = Destination.objects.using(self.database.alias).filter(
-            kind=DestinationKind.CONSUMER
-        )
-        with self._transaction():
-            return set(consumers.values_list(Subquery(parked.values("topic")[:1]), flat=True)) - {
-                None
-            }
+        with self._transaction() as cursor:
+            cursor.execute(self._sql(_FIRST_PARKED_TOPICS), [])
+            return {topic for (topic,) in cursor.fetchall() if topic is not None}
 
     def _read_lane(self, sql: str, lane: Lane, until: datetime, *params: Any) -> list[Any]:
         """Run a query whose first parameters are those of ``_IN_LANE``."""
