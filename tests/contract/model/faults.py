@@ -76,7 +76,7 @@ FAULTS = {
     "running-deliveries-make-way": Fault(
         "worker",
         "lock_matching(self._rows, ids, _NOT_RUNNING)",
-        "lock_matching(self._rows, ids, _OPEN)",
+        "lock_matching(self._rows, ids, OPEN)",
     ),
     "ordered-deliveries-are-inserted-as-pending": Fault(
         "worker", "IS NULL THEN 'pending' ELSE 'blocked'", "IS NULL THEN 'pending' ELSE 'pending'"
@@ -161,10 +161,10 @@ FAULTS = {
     "retrying-now-takes-leases": Fault(
         "operator",
         "(deliveries, is_waiting_for_retry(), _DUE_NOW)",
-        "(deliveries, _OPEN, _DUE_NOW)",
+        "(deliveries, OPEN, _DUE_NOW)",
     ),
     "requeue-revives-cancelled-deliveries": Fault(
-        "operator", "ended = may(Verb.RESEND, Delivery)", "ended = ~_OPEN"
+        "operator", "ended = may(Verb.RESEND, Delivery)", "ended = ~OPEN"
     ),
     "replays-follow-later-events": Fault(
         "operator", "store.move_ahead(destination_id, replayed, later)", "pass"
@@ -172,7 +172,7 @@ FAULTS = {
     "replay-resets-open-deliveries": Fault(
         "operator",
         "may(Verb.RESEND, Delivery), values",
-        "may(Verb.RESEND, Delivery) | _OPEN, values",
+        "may(Verb.RESEND, Delivery) | OPEN, values",
     ),
     "ended-deliveries-are-marked-as-dead": Fault(
         "operator",
