@@ -161,6 +161,7 @@ def test_a_call_that_an_early_release_has_discarded_can_still_be_restored(databa
 def test_what_an_old_web_process_cancels_after_the_migration_is_never_restored(database, topic):
     ended = {"topic": topic, "status": "discarded", "last_error": migration.CANCELLED}
     delivery(message(**ended).message_id, **ended)
+    message(**ended, discarded_at=DUE, discard_reason="An operator came first.")
     assert not OutboxMessage.objects.filter(RESTORE.takes).exists()
     assert not Delivery.objects.filter(may(Verb.RESTORE, Delivery)).exists()
     assert not Delivery.objects.filter(is_revoked_call(Delivery)).exists()
