@@ -269,6 +269,7 @@ class Claimer:
                 self.paces[lane.name].used,
                 lane.niceness,
                 self._served.get((lane.destination_id, lane.queue, lane.limited_task), 0.0),
+                lane.limited_task,
             ),
         )
 
