@@ -167,9 +167,8 @@ class Limiter:
         except DatabaseError as error:
             if not is_void_plan(error):
                 raise
-            claimed = self._change(
-                self._lane.limited_task, take
-            )  # The store no longer prepares it.
+            # The store no longer prepares the statement.
+            claimed = self._change(self._lane.limited_task, take)
         if recheck:
             recheck()
         return claimed

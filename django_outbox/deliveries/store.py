@@ -80,6 +80,18 @@ class Lane(NamedTuple):
         return self.destination_id, self.queue, self.niceness, self.limited_task
 
     @property
+    def hint(self) -> tuple[int, str, str, int, int, str]:
+        """The values by which a wake-up names this lane."""
+        return (
+            self.destination_id,
+            self.name,
+            self.queue,
+            self.niceness,
+            self.due_since,
+            self.limited_task,
+        )
+
+    @property
     def condition(self) -> Q:
         """A filter for the deliveries of this lane, whatever their state is."""
         return Q(

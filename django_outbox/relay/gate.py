@@ -2,8 +2,8 @@
 
 While no topic is paused, a claim only has an extra condition that makes it return nothing if a
 pause has just been created. During a pause, the relay first inspects the rows that the claim would
-take. It *parks* the paused ones by setting ``is_paused``, and claims only the
-rest. This inspection is enough to keep messages in order.
+take. It *parks* the paused ones by setting ``is_paused``, and claims only the rest. This inspection is
+enough to keep messages in order.
 
 In addition, two scans run between claims. One parks paused rows that no claim has reached, and the
 other restores the parked rows whose pause has ended.

@@ -43,18 +43,7 @@ class _Consumers(NamedTuple):
 
 def hints_for(lanes: Iterable[Lane], unblock_from: int | None = None) -> Hints:
     """Return the hints that name these lanes."""
-    named = [
-        (
-            lane.destination_id,
-            lane.name,
-            lane.queue,
-            lane.niceness,
-            lane.due_since,
-            lane.limited_task,
-        )
-        for lane in lanes
-    ]
-    return Hints(lanes=named, unblock_from=unblock_from)
+    return Hints(lanes=[lane.hint for lane in lanes], unblock_from=unblock_from)
 
 
 def lanes_in(hints: Hints) -> list[Lane]:

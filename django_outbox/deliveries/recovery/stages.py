@@ -107,20 +107,20 @@ class _HasRevoke(Expression):
         return is_revoked.resolve_expression(*args, **kwargs)
 
 
-def _has_lost_its_message(work: Work) -> bool:
+def _is_message_cancelled(work: Work) -> bool:
     message = work.message
     is_explained = message.discarded_at is not None or message.last_cause == Cause.EXPIRED
     return message.status == Status.DISCARDED and not is_explained
 
 
-class _HasLostItsMessage(Expression):
+class _IsMessageCancelled(Expression):
     """Whether a delivery's message is discarded, although it has not expired and no operator has done that."""
 
     def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
-        is_lost = Q(~Q(last_cause=Cause.EXPIRED), status=Status.DISCARDED, discarded_at=None)
+        is_cancelled = Q(~Q(last_cause=Cause.EXPIRED), status=Status.DISCARDED, discarded_at=None)
         # In a WHERE clause, the status could make the database read all discarded messages.
         own = OutboxMessage.objects.filter(message_id=OuterRef("message_id"))
-        found = own.values_list(Case(When(is_lost, then=True), default=False))
+        found = own.values_list(Case(When(is_cancelled, then=True), default=False))
         return Coalesce(Subquery(found[:1]), False).resolve_expression(*args, **kwargs)
 
 
@@ -150,7 +150,7 @@ HAS_REVOKE: Final = Fact(Q(revoked_at__isnull=False), _is_revoked)
 HAS_NO_ERROR: Final = _all(_has("last_error", ""), _has("replayed_at", None))
 _CANCELLED: Final = _any(*(_has("last_cause", cause) for cause in CANCELLING_CAUSES))
 #: A cancellation ends a message together with its deliveries, so either row can tell.
-_WITH_MESSAGE: Final = Fact(Q(_HasLostItsMessage(BooleanField())), _has_lost_its_message)
+_MESSAGE_CANCELLED: Final = Fact(Q(_IsMessageCancelled(BooleanField())), _is_message_cancelled)
 #: Whether the work has never been attempted, whatever its stage is now.
 NEVER_ATTEMPTED: Final[dict[Table, Fact]] = {
     # A release, an outage and a requeue can all reset ``attempts``, but a claim leaves ``leased_by``.
@@ -201,7 +201,7 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         },
         (Status.DISCARDED,): {
             Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
-            Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED, _WITH_MESSAGE),
+            Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED, _MESSAGE_CANCELLED),
             Stage.STOPPED: _has("last_cause", Cause.STOPPED),
             Stage.EXPIRED: _has("last_cause", Cause.EXPIRED),
             Stage.DISCARDED_INTERRUPTED: WAS_INTERRUPTED,

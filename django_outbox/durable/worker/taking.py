@@ -55,17 +55,9 @@ def wake_for_lane(outbox: OutboxTable, lane: Lane, *, goes_ahead: bool = False) 
 
     With ``goes_ahead``, the wake-up gets RabbitMQ's next higher priority, so it passes the lane's route.
     """
-    named = (
-        lane.destination_id,
-        lane.name,
-        lane.queue,
-        lane.niceness,
-        lane.due_since,
-        lane.limited_task,
-    )
     priority = route_of(lane).priority + (1 if goes_ahead else 0)
     job = Job(Work.CONSUMER, *outbox, lane.name, lane.queue, priority)
-    wake_in_background(job, hints=Hints(lanes=[named]))
+    wake_in_background(job, hints=Hints(lanes=[lane.hint]))
 
 
 class Taker(Protocol):
