@@ -100,6 +100,10 @@ class InvalidSequence(RefusedMessage):
     """The sequence is not an integer from 0 to 2^63 - 1."""
 
 
+class InvalidPriority(RefusedMessage):
+    """The priority is not an integer from -100 to 100."""
+
+
 class InvalidMessageId(RefusedMessage):
     """The message id is not a UUID, is the nil UUID, or is one that MariaDB cannot store."""
 

@@ -230,7 +230,13 @@ class Claimer:
 
     def _claim_first(self, lanes: Sequence[Lane], limit: int) -> Claim | None:
         """Claim from the first of these lanes that has anything, and note which lanes come next."""
+        refused = set[tuple[int, str]]()
         for position, lane in enumerate(lanes):
+            quota = (lane.destination_id, lane.limited_task)
+            if (
+                quota in refused
+            ):  # If the limit allowed a start by now, a less urgent lane would get it.
+                continue
             others = list(lanes[position + 1 :])
             limiter = Limiter(self.store, self.consumers[lane.name], lane)
             claim = self._claim_from(lane, limit, limiter, others)
@@ -242,6 +248,8 @@ class Claimer:
                 return claim
             if claim is None:
                 self._is_moving |= self.gate.has_parked or limiter.is_refused
+                if limiter.is_refused:
+                    refused.add(quota)
                 continue
             if claim.is_full:
                 self.next_lanes = []
@@ -257,7 +265,7 @@ class Claimer:
         """Sort the groups of due deliveries into the order in which to serve them.
 
         The consumer whose handler has had the least time comes first. Within a consumer, a higher
-        task priority comes first, and then the task queue that was served longest ago.
+        priority comes first, and then the task queue that was served longest ago.
         """
         paces = [self.paces[lane.name] for lane in lanes]
         for pace in paces:  # An idle consumer does not save up time.

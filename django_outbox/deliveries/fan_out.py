@@ -72,13 +72,21 @@ def fan_out_alias() -> str:
 def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
     """Tell the running relay, if there is one, of these new deliveries. ``names`` has their consumers by id."""
     relayed = _relayed.get()
-    if relayed is None:
-        return
+    if relayed:
+        relayed.lanes.update(lanes_with(rows, names, since=0))
+
+
+def lanes_with(rows: Iterable[NewDelivery], names: Mapping[int, str], *, since: int) -> list[Lane]:
+    """Return the lanes of those new deliveries whose destinations have a name in ``names``.
+
+    ``since`` is the time from which they are due, in microseconds since 1970.
+    """
     keys = {(row.destination_id, row.queue, row.niceness, row.limited_task) for row in rows}
-    for destination_id, queue, niceness, task in keys:
-        relayed.lanes.add(
-            Lane(destination_id, names[destination_id], queue, niceness, 0.0, 0, task)
-        )
+    return [
+        Lane(destination_id, names[destination_id], queue, niceness, 0.0, since, task)
+        for destination_id, queue, niceness, task in sorted(keys)
+        if destination_id in names
+    ]
 
 
 def fan_out(
@@ -171,7 +179,7 @@ def _runs_tasks(alias: str, destination_id: int) -> bool:
 
 
 class _Placement(NamedTuple):
-    """The values that decide in which lane the call of a task waits."""
+    """The values that decide in which lane a delivery waits."""
 
     queue: str = ""
     niceness: int = 0
@@ -180,13 +188,10 @@ class _Placement(NamedTuple):
     is_offered: bool = False
 
 
-_DEFAULT_PLACEMENT: Final = _Placement()
-
-
 def _placement_of(message: Message, has_limits: dict[str, bool]) -> _Placement:
-    """Read the placement from a task's call. ``has_limits`` is a cache, by topic."""
+    """Read the placement from an event or a task's call. ``has_limits`` is a cache, by topic."""
     if not message.topic.startswith(_TASKS):
-        return _DEFAULT_PLACEMENT
+        return _Placement(niceness=-message.priority)
     call = json.loads(message.body)
     queue = call.get("queue_name") if isinstance(call, dict) else None
     if not isinstance(queue, str):

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from django_outbox.databases.clock import as_microseconds, read_clock
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries.fan_out import new_deliveries, stored_queue
+from django_outbox.deliveries.fan_out import lanes_with, new_deliveries, stored_queue
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.table import NewDelivery
@@ -86,7 +86,7 @@ class Handover:
             retrying(partial(self._store.hand_over, self._destination_ids, waiting))
         for _ in ids:
             self._ids.popleft()
-        return [Lane(pk, name, "", 0, 0.0, since) for pk, name in names.items()]
+        return lanes_with(chain.from_iterable(waiting.values()), names, since=since)
 
     def _topics_at(self, destination_id: int) -> dict[str, str]:
         """Return the waiting topics, by the queues of their deliveries."""

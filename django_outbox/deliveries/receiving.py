@@ -29,7 +29,7 @@ from django_outbox.databases.mysql_json import json_value
 from django_outbox.databases.rows import sized_chunks
 from django_outbox.deliveries.destinations import database_publishers, store_destinations
 from django_outbox.deliveries.duplicates import require_duplicate
-from django_outbox.deliveries.fan_out import new_deliveries, ordering_key_of
+from django_outbox.deliveries.fan_out import lanes_with, new_deliveries, ordering_key_of
 from django_outbox.deliveries.former_ids import was_recorded
 from django_outbox.deliveries.handover import Handover, Subscribers, waiting_delivery
 from django_outbox.deliveries.lifecycle import INSERT_ROWS
@@ -205,7 +205,7 @@ class DurableInbox:
         if not rows.events or len(rows.deliveries) > INSERT_ROWS:
             return None
         since = self._store.insert_received(rows.events, rows.deliveries, _possible_ids(arrivals))
-        return None if since is None else destinations.lanes(since)
+        return None if since is None else destinations.lanes(rows, since)
 
     def _write(self, arrivals: Sequence[Arrival], destinations: _Destinations) -> list[Lane]:
         __traceback_hide__ = True
@@ -221,7 +221,7 @@ class DurableInbox:
                     self._placeholders.keep_discard(event, deliveries)
             self._store.insert(rows.deliveries)
             destinations.refuse_removed()
-        return destinations.lanes(since)
+        return destinations.lanes(rows, since)
 
     def _lock_stored(self, arrivals: Sequence[Arrival]) -> dict[UUID, Message]:
         """Lock the rows with the ids that these events may have, and return their messages by those ids."""
@@ -318,9 +318,9 @@ class _Destinations:
         unhandled_id = self._id_of(DestinationKind.UNHANDLED, fitted(arrival.queue, MAX_NAME))
         return [waiting_delivery(loaded, unhandled_id)]
 
-    def lanes(self, since: int) -> list[Lane]:
+    def lanes(self, rows: _Rows, since: int) -> list[Lane]:
         """Return the lanes of the consumers that have got deliveries at this time, in microseconds."""
-        return [Lane(pk, name, "", 0, 0.0, since) for pk, name in self._consumers.items()]
+        return lanes_with(rows.deliveries, self._consumers, since=since)
 
     def refuse_removed(self) -> None:
         """Raise ``IntegrityError`` if an operator has just removed the only destination of an event.

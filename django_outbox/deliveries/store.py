@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -26,7 +26,7 @@ from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle, Place
 from django_outbox.deliveries.table import FREE, UNPAUSED
-from django_outbox.messages import Message
+from django_outbox.messages import HIGHEST_PRIORITY, Message
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import as_stored
 from django_outbox.messages.routing import (
@@ -117,6 +117,12 @@ class Survey(NamedTuple):
     """
 
 
+def next_niceness(lane: Lane, lanes: Iterable[Lane]) -> int:
+    """Return the niceness of the destination's next more urgent lane among these, or one below every lane's."""
+    own = (other.niceness for other in lanes if other.destination_id == lane.destination_id)
+    return max((each for each in own if each < lane.niceness), default=-HIGHEST_PRIORITY - 1)
+
+
 def quota_of(destination: str, task: str, column: str = "not_before") -> str:
     """Return a subquery for a column of the lane's ``Quota``, which is NULL if it has none."""
     return f"""(
@@ -155,16 +161,28 @@ SELECT lane.*, {quota_of("lane.destination_id", "lane.limited_task", "{until_not
     ORDER BY {{lane_order}} LIMIT 1
 ) AS lane
 """
-_FIRST_FROM: Final = f"""
-SELECT %s, due_in, {quota_of("lane.destination_id", "lane.limited_task", "{until_not_before}")}, due_since FROM (
-    SELECT destination_id, limited_task, {{until_available}} AS due_in, {{due_since}} AS due_since
+
+
+def _first_where(condition: str, order: str) -> str:
+    """Return a query for the first delivery that meets the condition, as a row of ``survey_from()``."""
+    return f"""
+SELECT %s, niceness, due_in, {quota_of("lane.destination_id", "lane.limited_task", "{until_not_before}")}, due_since
+FROM (
+    SELECT destination_id, niceness, limited_task, {{until_available}} AS due_in, {{due_since}} AS due_since
     FROM {{table}} {{due_index}}
-    WHERE {_OF_LANE} AND {{since}} {{wanted}}
-    ORDER BY available_at LIMIT 1
+    WHERE {condition} {{wanted}}
+    ORDER BY {order} LIMIT 1
 ) AS lane
 WHERE %s IN ('', (SELECT name FROM {{destinations}} WHERE id = lane.destination_id))
 """
-_CLOCK: Final = "SELECT NULL, NULL, NULL, {now_in_microseconds}"
+
+
+_FIRST_FROM: Final = _first_where(f"{_OF_LANE} AND {{since}}", "available_at")
+_FIRST_BETWEEN: Final = _first_where(
+    f"{UNPAUSED} AND destination_id = %s AND queue = '' AND niceness > %s AND niceness < %s AND",
+    "niceness, limited_task, available_at",
+)
+_CLOCK: Final = "SELECT NULL, NULL, NULL, NULL, {now_in_microseconds}"
 DUE: Final = f"""
 SELECT id, size, is_running OR was_interrupted AS is_suspect,
     started_at IS NULL AND stop_requested_at IS NULL AS is_new
@@ -446,12 +464,15 @@ class DeliveryStore(Lifecycle):
         return lanes
 
     def survey_from(
-        self, lanes: Sequence[Lane], *, with_leased: bool = False
+        self, lanes: Sequence[Lane], *, with_leased: bool = False, above: Collection[Lane] = ()
     ) -> tuple[list[Lane], int]:
         """Read only these lanes, and each only from its ``due_since``.
 
         Return those that have an unleased delivery, as ``survey()`` does, and the database's time
         in microseconds since 1970. With ``with_leased``, leased deliveries count too.
+
+        ``above`` has some of the lanes, all of them for events. For each, the result also has a more urgent
+        lane of its consumer that is not among ``lanes``, if there is one.
 
         A lane is left out if it has a name, and that is not its destination's. It may come from a
         wake-up that was meant for another database.
@@ -461,17 +482,23 @@ class DeliveryStore(Lifecycle):
         queries: list[tuple[str, list[Any]]] = [(self._sql(_CLOCK), [])]
         for position, lane in enumerate(lanes):
             queries.append((sql, [position, *lane.key, lane.due_since, lane.name]))
+            if lane in above:
+                gap = [lane.destination_id, next_niceness(lane, lanes), lane.niceness]
+                queries.append(
+                    (self._sql(_FIRST_BETWEEN, wanted=wanted), [position, *gap, lane.name])
+                )
         with self.database.connection.cursor() as cursor:
             rows = _union(cursor, queries)
         found = []
         now = 0
-        for position, due_in, limited, since in rows:
+        for position, niceness, due_in, limited, since in rows:
             if position is None:  # This is the row of _CLOCK.
                 now = since
                 continue
             if limited is not None:
                 due_in = max(due_in, limited)
-            found.append(lanes[position]._replace(due_in=float(due_in), due_since=since))
+            lane = lanes[position]
+            found.append(lane._replace(niceness=niceness, due_in=float(due_in), due_since=since))
         return found, now
 
     def later_than(

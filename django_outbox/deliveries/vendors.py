@@ -58,6 +58,7 @@ from django_outbox.deliveries.store import (
     Survey,
     claimed_deliveries,
     delivered_message,
+    next_niceness,
     quota_of,
 )
 from django_outbox.deliveries.table import DELIVERED_COLUMNS, FREE, UNPAUSED, NewDelivery, Statement
@@ -254,18 +255,35 @@ SELECT id, name, NULL, NULL, NULL, NULL, NULL FROM destination WHERE (
 """
 _FROM_MICROSECONDS: Final = "('epoch'::timestamptz + {}::bigint * INTERVAL '1 microsecond')"
 _NOT_BEFORE: Final = quota_of("(value->>0)::bigint", "value->>3")
-_SURVEY_FROM: Final = f"""
-SELECT date_part('epoch', greatest(available_at, {_NOT_BEFORE}) - {{now}}), {MICROSECONDS.format("available_at")},
-    {MICROSECONDS.format("{now}")}, number
-FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL (
-    SELECT available_at FROM {{table}}
-    WHERE {UNPAUSED} AND destination_id = (value->>0)::bigint AND queue = value->>1
-        AND niceness = (value->>2)::smallint AND limited_task = value->>3
-        AND available_at >= {_FROM_MICROSECONDS.format("(value->>4)")} AND {{wanted}}
-        AND value->>5 IN ('', (SELECT name FROM {{destinations}} WHERE id = (value->>0)::bigint))
-    ORDER BY available_at LIMIT 1
-) AS first ON TRUE
+_IS_NAMED: Final = (
+    "value->>5 IN ('', (SELECT name FROM {destinations} WHERE id = (value->>0)::bigint))"
+)
+_FIRST_FROM: Final = f"""
+SELECT niceness, available_at FROM {{table}}
+WHERE {UNPAUSED} AND destination_id = (value->>0)::bigint AND queue = value->>1
+    AND niceness = (value->>2)::smallint AND limited_task = value->>3
+    AND available_at >= {_FROM_MICROSECONDS.format("(value->>4)")} AND {{wanted}} AND {_IS_NAMED}
+ORDER BY available_at LIMIT 1
 """
+_FIRST_BETWEEN: Final = f"""
+SELECT niceness, available_at FROM {{table}}
+WHERE {UNPAUSED} AND destination_id = (value->>0)::bigint AND queue = ''
+    AND niceness > (value->>6)::smallint AND niceness < (value->>2)::smallint AND {{wanted}} AND {_IS_NAMED}
+ORDER BY niceness, limited_task, available_at LIMIT 1
+"""
+
+
+def _survey_with(first: str) -> str:
+    """Return the query of ``survey_from()``, in which ``first`` finds the deliveries for one lane."""
+    return f"""
+SELECT date_part('epoch', greatest(available_at, {_NOT_BEFORE}) - {{now}}), {MICROSECONDS.format("available_at")},
+    {MICROSECONDS.format("{now}")}, number, niceness
+FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL ({first}) AS first ON TRUE
+"""
+
+
+_SURVEY_FROM: Final = _survey_with(_FIRST_FROM)
+_SURVEY_FROM_AND_ABOVE: Final = _survey_with(f"({_FIRST_FROM}) UNION ALL ({_FIRST_BETWEEN})")
 _TO_CLAIM: Final = f"""
 WITH due AS MATERIALIZED ({DUE}), taken AS MATERIALIZED (
     SELECT id, is_suspect, is_new FROM (
@@ -556,18 +574,26 @@ class PostgreSQLStore(DeliveryStore):
         return survey
 
     def survey_from(
-        self, lanes: Sequence[Lane], *, with_leased: bool = False
+        self, lanes: Sequence[Lane], *, with_leased: bool = False, above: Collection[Lane] = ()
     ) -> tuple[list[Lane], int]:
-        asked = [(*lane.key, lane.due_since, lane.name) for lane in lanes]
+        asked = [
+            (
+                *lane.key,
+                lane.due_since,
+                lane.name,
+                next_niceness(lane, lanes) if lane in above else None,
+            )
+            for lane in lanes
+        ]
         wanted = "TRUE" if with_leased else self._sql(FREE)
-        sql = self._sql(_SURVEY_FROM, wanted=wanted)
+        sql = self._sql(_SURVEY_FROM_AND_ABOVE if above else _SURVEY_FROM, wanted=wanted)
         rows = self._run([sql], [json.dumps(asked)])
         found = [
-            lanes[number - 1]._replace(due_in=due_in, due_since=due_since)
-            for due_in, due_since, _, number in rows
+            lanes[number - 1]._replace(niceness=niceness, due_in=due_in, due_since=due_since)
+            for due_in, due_since, _, number, niceness in rows
             if due_since is not None
         ]
-        _, _, now, _ = rows[0]
+        _, _, now, _, _ = rows[0]
         return found, now
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:

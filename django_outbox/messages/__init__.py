@@ -23,6 +23,9 @@ JSON_CONTENT_TYPE = "application/json"
 #: The headers of an occurrence of a schedule: the schedule's name, and the time in ISO 8601.
 SCHEDULE_HEADER: Final = "outbox-schedule"
 SCHEDULED_FOR_HEADER: Final = "outbox-scheduled-for"
+#: The header with an event's priority, which is left out for 0, and the highest priority.
+PRIORITY_HEADER: Final = "outbox-priority"
+HIGHEST_PRIORITY: Final = 100
 
 #: The namespace of ids derived from a source and an event id. They are stored, so never change it.
 _NAMESPACE: Final = UUID("5b0c1f5e-7f0a-4a53-9f0d-6f1c1f0e5d2b")
@@ -146,6 +149,11 @@ class Message:
         return found if found.tzinfo else None
 
     @property
+    def priority(self) -> int:
+        """The priority that the event was enqueued with, from -100 to 100. Higher ones run first."""
+        return priority_in(self.headers)
+
+    @property
     def is_ordered(self) -> bool:
         """Whether the message has an aggregate id, which it needs in order to be kept in order."""
         return self.aggregate_id != ""
@@ -160,6 +168,17 @@ class TypedMessage[E](Message):
     """
 
     event: E = field(repr=False, compare=False)
+
+
+def priority_in(headers: Mapping[str, HeaderValue]) -> int:
+    """Return the priority in an event's headers, or 0 if they have no valid one."""
+    if PRIORITY_HEADER not in headers:
+        return 0
+    try:
+        priority = int(str(headers[PRIORITY_HEADER]))  # Some transports send every header as text.
+    except ValueError:  # Another service can send any header.
+        return 0
+    return priority if abs(priority) <= HIGHEST_PRIORITY else 0
 
 
 def _finite(digits: str) -> float:

@@ -211,7 +211,8 @@ class OutboxMessage(models.Model):
     kind = models.CharField(
         _("kind"), max_length=20, default=Kind.EVENT.value, db_default=Kind.EVENT.value
     )
-    # The priority of a Django task. It is negated because MariaDB 10.6 has no descending indexes.
+    # The priority of a Django task, or of an enqueued event unless it is 0. It is negated because
+    # MariaDB 10.6 has no descending indexes.
     niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
     # A value of causes.Cause. It is empty if the failure was recorded by an older version.
     last_cause = models.CharField(
@@ -266,7 +267,7 @@ class OutboxMessage(models.Model):
                 where=Q(status="pending"),
                 mysql_fields=["status", "is_paused", "available_at", "id"],
             ),
-            # A relay that runs Django tasks reads them in order of priority.
+            # Finds the urgent events in a backlog, and gives a relay that runs Django tasks their order.
             VendorIndex(
                 name="django_outbox_tasks",
                 fields=["is_paused", "niceness", "available_at", "id"],

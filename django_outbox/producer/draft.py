@@ -33,7 +33,7 @@ from django_outbox.exceptions import (
     MessageTooLarge,
     NoRoute,
 )
-from django_outbox.messages import HeaderValue
+from django_outbox.messages import HeaderValue, priority_in
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
     EVENT_KINDS,
@@ -66,6 +66,7 @@ from django_outbox.producer.validation import (
     refuse_oversized,
     schema_version_of,
     sequence_of,
+    with_priority,
     write_json,
 )
 from django_outbox.tenants import (
@@ -115,6 +116,7 @@ class Draft:
         available_at: datetime | None,
         delay: timedelta | float | None,
         schema_version: int,
+        priority: int,
     ) -> None:
         """Check the arguments of ``enqueue`` other than the payload. ``alias`` is the outbox's database."""
         __traceback_hide__ = True
@@ -143,6 +145,8 @@ class Draft:
         """The row that the INSERT locks first."""
         if isinstance(aggregate, Model) and route.ordering is not Ordering.NONE:
             self.aggregate_row = row_of(aggregate, alias)
+        if priority != 0:
+            headers = with_priority(topic, headers, priority)
         tenant = enqueuing_tenant()
         if tenant is not None:
             own_headers, _ = headers_of(topic, headers)
@@ -268,6 +272,8 @@ class Draft:
         if self.topic.startswith(_TASKS):
             niceness = niceness_of(self.payload)
             routed_to = ""  # A task runs in one place, whichever the relay's route names.
+        elif self.headers:
+            niceness = -priority_in(self.headers) or None
         row = NewMessage(
             self.message_id,
             self.topic,

@@ -91,6 +91,7 @@ def enqueue(
     available_at: datetime | None = None,
     delay: timedelta | float | None = None,
     schema_version: int | None = None,
+    priority: int = 0,
     key: Key | None = None,
     on_conflict: OnConflict = "raise",
     using: str | None = None,
@@ -120,6 +121,8 @@ def enqueue(
         cannot be combined with ``available_at``.
     :param schema_version: The version of the payload's schema. The default is the version of the
         payload's class, or else 1.
+    :param priority: A number from -100 to 100. A consumer handles the due events with the highest
+        priority first, except that the events of one aggregate keep their order.
     :param key: ``Replace(name)`` to replace the message that is waiting with the same key, or
         ``Unique(name)`` to drop this event if one is waiting. The ``key_outcome`` attribute of the
         result says what happened.
@@ -161,6 +164,7 @@ def enqueue(
             available_at,
             delay,
             schema_version,
+            priority,
         )
         draft.convert()
         draft.validate()

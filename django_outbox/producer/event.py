@@ -51,6 +51,7 @@ class Event:
     available_at: datetime | None = field(default=None, kw_only=True)
     delay: timedelta | float | None = field(default=None, kw_only=True)
     schema_version: int = field(default=1, kw_only=True)
+    priority: int = field(default=0, kw_only=True)
 
     def __init__(
         self,
@@ -66,6 +67,7 @@ class Event:
         available_at: datetime | None = None,
         delay: timedelta | float | None = None,
         schema_version: int | None = None,
+        priority: int = 0,
     ) -> None:
         __traceback_hide__ = True
         if payload is NO_PAYLOAD:
@@ -84,6 +86,7 @@ class Event:
         assign(self, "available_at", available_at)
         assign(self, "delay", delay)
         assign(self, "schema_version", schema_version)
+        assign(self, "priority", priority)
 
 
 def version_of(topic: Any, payload: Any) -> int:
@@ -104,4 +107,5 @@ class EventOptions(TypedDict, total=False):
     available_at: datetime | None
     delay: timedelta | float | None
     schema_version: int | None
+    priority: int
     key: Key | None

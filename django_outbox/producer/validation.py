@@ -45,6 +45,7 @@ from django_outbox.exceptions import (
     InvalidIdentifier,
     InvalidMessageId,
     InvalidPayload,
+    InvalidPriority,
     InvalidSchedule,
     InvalidSchemaVersion,
     InvalidSequence,
@@ -53,7 +54,7 @@ from django_outbox.exceptions import (
     UnknownTopic,
 )
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
-from django_outbox.messages import HeaderValue
+from django_outbox.messages import HIGHEST_PRIORITY, PRIORITY_HEADER, HeaderValue
 from django_outbox.messages.amqp import HEADERS_BYTES, SHORT_STRING_BYTES, headers_problem
 from django_outbox.messages.routing import DJANGO_TASKS, form_problem
 
@@ -288,6 +289,19 @@ def sequence_of(topic: str, sequence: int | None) -> int | None:
     if not _is_integer(sequence) or not smallest <= sequence <= _LARGEST_SEQUENCE:
         raise InvalidSequence(topic, "sequence", "must be a whole number from 0 to 2^63 - 1.")
     return int(sequence)
+
+
+def with_priority(
+    topic: str, headers: Mapping[str, HeaderValue] | None, priority: int
+) -> Mapping[str, HeaderValue] | None:
+    """Return the headers with that of the priority, unless it is 0, or raise ``InvalidPriority``."""
+    if not _is_integer(priority) or abs(priority) > HIGHEST_PRIORITY:
+        reason = "must be a whole number from -100 to 100. Higher numbers are handled first."
+        raise InvalidPriority(topic, "priority", reason)
+    if not priority:
+        return headers
+    own_headers, _ = headers_of(topic, headers)
+    return {**own_headers, PRIORITY_HEADER: int(priority)}
 
 
 def headers_of(

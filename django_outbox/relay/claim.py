@@ -23,7 +23,7 @@ from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.models.paused import PauseWatch
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.gate import PauseGate
-from django_outbox.relay.overtaking import overtaking
+from django_outbox.relay.overtaking import more_urgent, overtaking
 from django_outbox.relay.policy import BatchSize, ClaimCursor
 from django_outbox.relay.process import Wakeup
 from django_outbox.relay.publish import InFlightBatches
@@ -34,6 +34,8 @@ from django_outbox.tenants import in_served_outbox
 #: While all remaining messages wait for earlier messages that are in flight, the relay attempts
 #: only one in this many claims, because the others would find nothing.
 BLOCKED_CLAIM_INTERVAL = 16
+#: During a backlog, the relay looks for more urgent messages once for this many full batches.
+URGENT_CLAIM_INTERVAL = 10
 
 
 def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
@@ -92,6 +94,11 @@ class MessageClaimer:
         self.passes_unroutable = False
         """Whether the last claim may have taken messages that follow an unroutable one."""
 
+        self._full_batches = 0
+        """The number of full batches in a row."""
+        self._backlog_priority: int | None = None
+        """The lowest priority in the last batch, if the next claim should look for more urgent messages."""
+
         # Where a claim starts to scan.
         self.since: datetime | None = None
         """The due time from which the running ``Relay.publish_due()`` reads the outbox."""
@@ -125,7 +132,10 @@ class MessageClaimer:
             return ClaimResult()
 
         with in_served_outbox():
+            if urgent := self._claim_urgent(limits):
+                return replace(self._result_of(urgent, limits), has_more=True)
             batch = self._claim(limits)
+        self._note_backlog(batch, limits)
 
         if self.gate.watch.paused.topic_pauses:
             self._cursor = ClaimCursor()  # Restored rows have their old due times.
@@ -159,10 +169,27 @@ class MessageClaimer:
         """Claim the messages with these row ids before a backlog, as far as their order allows."""
         self._require_ownership()
         with in_served_outbox():
-            limits = overtaking(self._database, self.limits_now(), ids)
-            if limits is None:
-                return None
-            return self._claim(limits)
+            return self._claim_among(ids, self.limits_now())
+
+    def _claim_among(self, ids: Collection[int], limits: Limits) -> Batch | None:
+        narrowed = overtaking(self._database, limits, ids) if ids else None
+        return self._claim(narrowed) if narrowed else None
+
+    def _claim_urgent(self, limits: Limits) -> Batch | None:
+        """Claim the messages that are more urgent than the backlog, if it is time to look for them."""
+        priority = self._backlog_priority
+        if priority is None:
+            return None
+        self._backlog_priority = None
+        return self._claim_among(more_urgent(self._database, priority, limits.rows), limits)
+
+    def _note_backlog(self, batch: Batch | None, limits: Limits) -> None:
+        if batch is None or len(batch) < limits.rows or limits.by_priority:
+            self._full_batches = 0
+            return
+        if self._full_batches % URGENT_CLAIM_INTERVAL == 0:
+            self._backlog_priority = min(row.message.priority for row in batch.claimed)
+        self._full_batches += 1
 
     def _claim(self, limits: Limits) -> Batch | None:
         self.passes_unroutable = limits.unroutable_apart

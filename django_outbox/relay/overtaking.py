@@ -1,9 +1,10 @@
-"""Choose the messages of a recent commit that the relay may publish before an older backlog."""
+"""Choose the messages that the relay publishes before an older backlog: urgent ones, and recent commits."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from typing import Final
 
 from django.db.models import OuterRef, Q, Subquery
 from django.db.models.functions import Coalesce
@@ -13,6 +14,24 @@ from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.messages.batches import Limits
 from django_outbox.models import OutboxMessage, Status
+
+#: No index has the events of the default priority, so only this many of the newest rows are inspected.
+_NEWEST_ROWS: Final = 1000
+
+
+def more_urgent(database: Database, priority: int, rows: int) -> list[int]:
+    """Return the ids of up to ``rows`` due messages whose priority is higher than this one."""
+    if not uses_sql(database.connection):
+        return []
+    due = OutboxMessage.objects.using(database.alias).due()
+    urgent = due.filter(niceness__lt=-priority).order_by("niceness", "available_at", "id")
+    newest = due.order_by("-available_at", "-id").values_list("id", "niceness")
+    with database.transaction() as cursor:
+        database.walk_indexes(cursor)
+        ids = list(urgent.values_list("id", flat=True)[:rows])
+        if priority < 0:
+            ids += sorted(pk for pk, niceness in newest[:_NEWEST_ROWS] if niceness is None)
+    return ids[:rows]
 
 
 def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limits | None:

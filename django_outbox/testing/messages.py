@@ -85,7 +85,8 @@ def _of_event(event: Event, source: str) -> Message:
     version = validation.schema_version_of(topic, event.schema_version)
     message_id = validation.message_id_of(topic, event.message_id or uuid7())
     aggregate_type, aggregate_id = validation.aggregate_of(topic, event.aggregate)
-    headers = dict(validation.headers_of(topic, event.headers)[0])
+    given_headers = validation.with_priority(topic, event.headers, event.priority)
+    headers, _ = validation.headers_of(topic, given_headers)
     if (tenant := enqueuing_tenant()) is not None:
         headers[TENANT_HEADER] = tenant
     return Message(

@@ -115,7 +115,8 @@ class RouteWorker(ClaimObserver):
         self._waker = waker
         store = store_for(job.database)
         queues = [job.queue] if job.queue else []
-        self._finder = NamedLanes(store, lanes_served(consumers, queues))
+        limited = {name for name, each in consumers.items() if each.options_for(None).limits}
+        self._finder = NamedLanes(store, lanes_served(consumers, queues), limited)
         self._claimer = Claimer(store, consumers.values(), self._finder, waker.pauses)
         self._claimer.observer = self
         self._claimer.gives_grace = are_shared()  # The keepers take over from dead workers.

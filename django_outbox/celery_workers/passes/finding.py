@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 
 from django_outbox.deliveries.lanes import LATE_COMMIT, full_survey, unblock_after
 from django_outbox.deliveries.store import DeliveryStore, Lane, LaneKey
@@ -18,9 +18,16 @@ class NamedLanes:
     backlog. If a delivery becomes claimable before that time, a wake-up or the next tick names its due time.
     """
 
-    def __init__(self, store: DeliveryStore, serves: Callable[[Lane], bool]) -> None:
+    def __init__(
+        self, store: DeliveryStore, serves: Callable[[Lane], bool], limited: Container[str] = ()
+    ) -> None:
+        """For the ``limited`` consumers, it also finds more urgent lanes that nobody has named to it.
+
+        Their wake-up may have reached another process, which would rarely get the consumer's next start.
+        """
         self._store = store
         self._serves = serves
+        self._limited = limited
         self._positions = defaultdict[int, dict[LaneKey, Lane]](dict)
         """By destination id, the lanes that were ever named. Their ``due_since`` is the position."""
         self._named: set[int] = set()
@@ -96,9 +103,10 @@ class NamedLanes:
         asked = [lane for lane in known if lane.name in names]
         if not asked:
             return []
-        found, now = self._store.survey_from(asked)
+        limited = {lane for lane in asked if lane.name in self._limited}
+        found, now = self._store.survey_from(asked, above=limited)
         first = {lane.key: lane.due_since for lane in found}
-        for lane in asked:
+        for lane in (*asked, *found):
             self._move(lane, min(first.get(lane.key, now), now - LATE_COMMIT))
         return found
 

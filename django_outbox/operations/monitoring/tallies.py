@@ -377,11 +377,13 @@ def _parts(
         return [exact.filter(id__in=among or [0])], []
     limited, large = [], []
     # Retries come after the backlog in the index, so they have a limit of their own.
+    of_events = [
+        Q(is_due, priority, queue="", limited_task="")
+        for is_due in (IS_DUE, IS_DUE_LATER)
+        for priority in (Q(niceness__lt=0), Q(niceness=0), Q(niceness__gt=0))
+    ]
     ranges = {
-        Status.PENDING.value: [
-            Q(each, queue="", niceness=0, limited_task="") for each in (IS_DUE, IS_DUE_LATER)
-        ]
-        + [Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
+        Status.PENDING.value: [*of_events, Q(is_paused=False, queue__gt=""), Q(is_paused=True)],
         Status.DEAD.value: [Q()],
     }
     for status, filters in ranges.items():

@@ -234,3 +234,25 @@ def test_a_pass_respects_a_pause_and_then_the_order_of_what_has_waited(shop, mon
     shop.work()
     assert [each for each in booked() if each != 3] == [1, 2, 4]
     assert 3 in booked()
+
+
+@on_every_database
+@pytest.mark.parametrize("known", [[], [50]], ids=["first", "between"])
+def test_the_pass_that_holds_a_quota_takes_an_urgent_event_that_another_process_has_published(
+    shop, known
+):
+    def publish_elsewhere():
+        send(0, priority=10)
+        Relay().drain()
+
+    @shop.task(max_concurrency=1)
+    def book_beside_a_commit(message):
+        book(message)
+        if message.payload["n"] == 2:
+            transaction.on_commit(publish_elsewhere)
+
+    for priority in known:
+        send(1, priority=priority)
+    send(2, 3, 4)
+    answer_first(shop)
+    assert booked() == [1] * len(known) + [2, 0, 3, 4]
