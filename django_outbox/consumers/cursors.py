@@ -39,8 +39,8 @@ class Aggregate(NamedTuple):
 
     type: str
     id: str
-    source: str
-    """The result of ``source_of()``."""
+    source: str | None
+    """The result of ``source_of()``. It is None only for a stored cursor whose source is unknown."""
     is_untyped: bool = False
     """Whether ``type`` is the event's source, because its producer has sent no type.
 
@@ -58,9 +58,10 @@ class Aggregate(NamedTuple):
         return further_type(self.type, self.source), self.id
 
 
-def further_type(kind: str, source: str) -> str:
+def further_type(kind: str, source: str | None) -> str:
     """Return the type in the row of a further source. It is stored, so it must never change."""
-    return f"{fitted(kind, 47)} from {fitted(source, 47)}"
+    name = "?" if source is None else source
+    return f"{fitted(kind, 47)} from {fitted(name, 47)}"
 
 
 def source_as_type(source: str) -> str:
@@ -190,13 +191,13 @@ def _cursor_of(alias: str, consumer: str, aggregate: Aggregate) -> QuerySet[Aggr
     rows = _rows(alias, consumer).filter(aggregate_id=aggregate.id)
     if aggregate.is_untyped:
         return rows.filter(aggregate_type=aggregate.type)
-    types = [aggregate.type, further_type(aggregate.type, aggregate.source)]
+    types = [kind for kind, _ in (aggregate.main_row, aggregate.further_row)]
     return rows.filter(source=aggregate.source, aggregate_type__in=types)
 
 
 def _create_main_rows(alias: str, consumer: str, aggregates: Iterable[Aggregate]) -> None:
     """Create the main row of each aggregate that does not have one yet."""
-    sources: dict[_RowName, str] = {}
+    sources: dict[_RowName, str | None] = {}
     for aggregate in aggregates:
         sources.setdefault(aggregate.main_row, aggregate.source)
     cursors = [_new_row(consumer, name, source) for name, source in sorted(sources.items())]
@@ -245,7 +246,7 @@ def _lock_rows(
     return {(row.aggregate_type, row.aggregate_id): row for row in locked}
 
 
-def _new_row(consumer: str, name: _RowName, source: str) -> AggregateCursor:
+def _new_row(consumer: str, name: _RowName, source: str | None) -> AggregateCursor:
     kind, identifier = name
     return AggregateCursor(
         consumer=consumer,

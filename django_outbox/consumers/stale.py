@@ -19,8 +19,6 @@ logger = get_logger("django_outbox.consumers")
 LATEST: Final = 10_000
 #: The source of the project's own events. It is not ``SOURCE``, which a sender may have too.
 OWN_SOURCE: Final = "(own)"
-#: The source of a cursor from before sources were stored, if no stored event has shown it. No event has it.
-UNKNOWN_SOURCE: Final = "(unknown)"
 
 
 def source_of(message: Message) -> str:

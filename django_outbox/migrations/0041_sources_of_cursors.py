@@ -1,4 +1,4 @@
-"""Give each cursor of ``drop_stale`` a source, so that it never drops the events of another one."""
+"""Give each cursor of ``drop_stale`` its source if that can be found. The others drop nothing."""
 
 import sys
 from collections import defaultdict
@@ -11,7 +11,6 @@ from django_outbox.conf import local_publishers, outbox_settings
 from django_outbox.context import fitted
 
 OWN = "(own)"
-UNKNOWN = "(unknown)"
 ROWS = 500
 #: The publishers in these packages have no queue that a consumer could read.
 ONLY_SEND = ("django_outbox.webhooks.", "django_outbox.mail.", "django_outbox.durable.")
@@ -39,16 +38,16 @@ def give_sources(apps: Any, schema_editor: Any) -> None:
         found = sources_of(chunk, inbox, outbox)
         ids = defaultdict(list)
         for cursor in chunk:
-            ids[found.get(cursor.id, UNKNOWN if has_received else OWN)].append(cursor.id)
+            ids[found.get(cursor.id, None if has_received else OWN)].append(cursor.id)
+        unknown += len(ids.pop(None, ()))
         for source, own_ids in ids.items():
             cursors.filter(id__in=own_ids).update(source=source)
-        unknown += len(ids[UNKNOWN])
         chunk = list(without_source.filter(id__gt=chunk[-1].id)[:ROWS])
     if unknown:
         sys.stdout.write(
             f"\n    The source of {unknown:,} cursors of drop_stale is unknown, so they drop nothing. If"
             " they belong to one sender, run this before you start the workers: manage.py"
-            f" outbox_consumers --merge-source '{UNKNOWN}' --into SOURCE\n"
+            " outbox_consumers --merge-source '(unknown)' --into SOURCE\n"
         )
 
 

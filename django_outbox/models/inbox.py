@@ -93,7 +93,7 @@ class AggregateCursor(models.Model):
     aggregate_type = ExactCharField(_("aggregate type"), max_length=100)
     aggregate_id = ExactCharField(_("aggregate id"), max_length=255)
     sequence = models.BigIntegerField(_("sequence"))
-    # Whose aggregate it is. NULL if only direct receivers or earlier releases have used the row.
+    # Whose aggregate it is. NULL if that is unknown, so the row drops nothing until it is merged.
     source = OptionalExactCharField(
         _("source"), max_length=255, null=True, blank=True, editable=False
     )

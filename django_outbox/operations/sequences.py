@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import Final
 
 from django.db.models import Q, QuerySet
 
@@ -17,13 +18,15 @@ from django_outbox.consumers.cursors import (
 )
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named, is_registered
-from django_outbox.consumers.stale import UNKNOWN_SOURCE
 from django_outbox.context import fitted
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.rows import ROWS_PER_STATEMENT
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.models import AggregateCursor, OutboxMessage, ProcessedMessage
 from django_outbox.operations.messages.changes import id_chunks
+
+#: How an operator names the cursors that have no source.
+_UNKNOWN: Final = "(unknown)"
 
 
 def stored_sequences(
@@ -62,9 +65,10 @@ def reset(rows: QuerySet[AggregateCursor]) -> int:
 def sequences_of_source(source: str) -> list[QuerySet[AggregateCursor]]:
     """Return the cursors that any consumer has for a sender, with one queryset for each inbox."""
     aliases = {alias_for(ProcessedMessage), *map(inbox_alias, all_consumers())}
-    untyped = Q(source=UNKNOWN_SOURCE, aggregate_type=source_as_type(source))
+    named = Q(source=None if source == _UNKNOWN else fitted(source))
+    untyped = Q(source=None, aggregate_type=source_as_type(source))
     return [
-        AggregateCursor.objects.using(alias).filter(Q(source=fitted(source)) | untyped)
+        AggregateCursor.objects.using(alias).filter(named | untyped)
         for alias in sorted(aliases)
         if is_configured(alias) and has_table(AggregateCursor, alias)
     ]
@@ -120,7 +124,6 @@ def _move(
 
 def _aggregate_in(cursor: AggregateCursor, types: Collection[str]) -> Aggregate:
     """Return the aggregate of a row. If it is a further source's, its real type is one of ``types``."""
-    source = UNKNOWN_SOURCE if cursor.source is None else cursor.source
     stored = cursor.aggregate_type
-    kind = next((each for each in types if further_type(each, source) == stored), stored)
-    return Aggregate(kind, cursor.aggregate_id, source)
+    kind = next((each for each in types if further_type(each, cursor.source) == stored), stored)
+    return Aggregate(kind, cursor.aggregate_id, cursor.source)

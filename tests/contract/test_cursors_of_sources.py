@@ -100,7 +100,7 @@ def test_the_upgrade_gives_a_cursor_the_source_of_its_last_event(view, origin, s
 @single_and_batch
 def test_a_cursor_of_unknown_source_drops_nothing_until_it_is_merged(view, capsys):
     directly(50)
-    assert upgrade() == ["(unknown)"]
+    assert upgrade() == [None]
     assert "--merge-source '(unknown)'" in capsys.readouterr().out
     assert view.gets((SOUTH, 1), (SOUTH, 2), (Own(), 3)) == [1, 2, 3]
     command("--merge-source", "(unknown)", "--into", "/north")

@@ -205,7 +205,7 @@ def test_aggregates_with_the_same_id_from_two_sources_have_separate_cursors(data
     assert happens("/shop", 4) is Processed.STALE
     AggregateCursor.objects.all().delete()
     AggregateCursor.objects.create(
-        consumer="view", aggregate_type="", aggregate_id="7", sequence=5, source="(unknown)"
+        consumer="view", aggregate_type="", aggregate_id="7", sequence=5, source=None
     )
     assert happens("/warehouse", 3) is Processed.HANDLED
     merge_source("(unknown)", "/shop")
