@@ -49,6 +49,7 @@ __all__ = [
     "current_outbox",
     "enqueue",
     "enqueue_many",
+    "reply",
     "using_outbox",
 ]
 
@@ -57,11 +58,13 @@ _NEED_MODELS = {
     "cancel": "django_outbox.producer.cancelling",
     "enqueue": "django_outbox.producer.enqueuing",
     "enqueue_many": "django_outbox.producer.enqueuing",
+    "reply": "django_outbox.producer.replying",
 }
 
 if TYPE_CHECKING:
     from django_outbox.producer.cancelling import cancel
     from django_outbox.producer.enqueuing import enqueue, enqueue_many
+    from django_outbox.producer.replying import reply
 else:
 
     def __getattr__(name: str) -> Any:

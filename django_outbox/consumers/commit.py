@@ -15,6 +15,7 @@ from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.hooks import hooks
 from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.replies import one_run
 from django_outbox.consumers.sessions import note_failure
 from django_outbox.databases import Database, compat
 from django_outbox.databases.errors import (
@@ -76,7 +77,7 @@ def effect_transaction(
         return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
     try:
-        with database.sharing_write_lock(), early_commit, database.atomic():
+        with one_run(consumer), database.sharing_write_lock(), early_commit, database.atomic():
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)

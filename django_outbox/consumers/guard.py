@@ -25,7 +25,7 @@ from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.replies import checking_replies
 from django_outbox.consumers.sessions import CheckedBeforeUse, note_failure
 from django_outbox.databases import compat, set_to
@@ -102,7 +102,7 @@ def restoring_state(
     signals = _stop_handlers()
     try:
         labelling = labelled_statements() if call.limit else nullcontext()
-        replies = checking_replies(_sender_of_replies(consumer))
+        replies = checking_replies(consumer)
         with CheckedBeforeUse(known), labelling, set_to(refuses_blanks, True), replies:
             yield call
     except BaseException as error:
@@ -129,15 +129,6 @@ def restoring_state(
             raise TransactionMisused(_CLOSED.format(connection.alias))
     if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
-
-
-def _sender_of_replies(consumer: Consumer) -> str:
-    """Return the name under which the consumer's replies replace each other.
-
-    ``on_give_up`` replies in place of a handler that was rolled back, but only adds to any other.
-    """
-    owner = consumer.reacts_for
-    return owner.name if owner and owner.mode is not Mode.SEEN else consumer.name
 
 
 def _closed_in_transaction(call: Call) -> list[BaseDatabaseWrapper]:

@@ -1,11 +1,12 @@
-"""Refuse to drop a reply as a duplicate if a later run of its handler has replaced it.
+"""Tell one run of a handler from the next, so that a corrected reply is never taken for a duplicate.
 
-A reply is an event that a handler or task enqueues with its own id and ``on_conflict="ignore"``. If three
-runs reply A, B and A, the third reply has the id of the first, and the receiver would be left with B.
+Each reply has a ``Reply`` row with the times of the first and the last run that gave it. A reply was
+*replaced* by a newer one that a later run gave without it. ``reply()`` sends a replaced reply again with a
+new id (producer/replying.py).
 
-Each reply has a ``Reply`` row with the times of the first and the last run that enqueued it. A reply was
-*replaced* by a newer one that a later run enqueued without it. That is harmless if this run enqueues both,
-which is known only when the handler returns.
+A handler may also choose the id itself, with ``on_conflict="ignore"``. If three runs enqueue A, B and A, the
+third event has the id of the first, and the receiver would be left with B. This module refuses that, unless
+the run enqueues both, which is known only when the handler returns.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import datetime
 from hashlib import blake2b
 from typing import Any
@@ -23,6 +25,7 @@ from uuid import UUID
 from django.apps import apps
 from django.utils import timezone
 
+from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import fitted
 from django_outbox.databases import Database, set_to
 from django_outbox.databases.features import uses_sql
@@ -35,8 +38,7 @@ class _History:
     """The stored replies of one sender to one message."""
 
     def __init__(self, alias: str, prefix: str) -> None:
-        replies = _reply_model().objects.using(alias)
-        own = replies.filter(digest__range=(prefix + "0" * 16, prefix + "f" * 16))
+        own = _reply_model().objects.using(alias).beginning_with(prefix)
         self._runs_by_id: dict[UUID, tuple[datetime, datetime]] = {}
         self._ids_by_runs: dict[tuple[datetime, datetime], set[UUID]] = defaultdict(set)
         for message_id, first, last in own.values_list("message_id", "first_run_at", "last_run_at"):
@@ -53,11 +55,26 @@ class _History:
         )
 
 
-class _Run:
-    """The replies of one call of a handler."""
+@dataclass(slots=True)
+class Progress:
+    """How far a run has got with ``reply()`` for one message."""
 
-    def __init__(self, sender: str) -> None:
-        self._sender = sender
+    time: datetime
+    """The time that the run stores in the ``Reply`` rows."""
+    latest: str = ""
+    """The ``digest`` of the run's latest reply."""
+
+
+class Run:
+    """The replies of one call of a handler, and of its ``on_commit`` callbacks."""
+
+    def __init__(self, sender: str, enqueuer: str = "") -> None:
+        """``sender`` is the name for ``reply()``. ``enqueuer`` is the name for ``enqueue()``, if it differs."""
+        self.sender = sender
+        self.progress: dict[tuple[str, str], Progress] = {}
+        """By database alias and beginning of ``Reply.digest``."""
+        self.is_in_call = False
+        self._enqueuer = enqueuer or sender
         self._time = timezone.now()
         self._enqueued: set[UUID] = set()
         self._histories: dict[tuple[str, str], _History] = {}
@@ -67,7 +84,7 @@ class _Run:
         self._enqueued.update(row.message_id for row in rows)
         replies = {}
         for row in rows:
-            prefix = _hash(current_tenant(), self._sender, row.causation_id)
+            prefix = short_hash(current_tenant(), self._enqueuer, row.causation_id)
             if row.message_id in skipped:
                 place = database.alias, prefix
                 if place not in self._histories:
@@ -76,10 +93,10 @@ class _Run:
                     # Its row stays as it is, so that a retry without a transaction is refused too.
                     self._doubtful.append((row, self._histories[place]))
                     continue
-            digest = prefix + _hash(str(row.message_id))
+            digest = prefix + short_hash(str(row.message_id))
             replies[digest] = _reply_model()(
                 digest=digest,
-                sender=fitted(self._sender),
+                sender=fitted(self._enqueuer),
                 message_id=row.message_id,
                 first_run_at=self._time,
                 last_run_at=self._time,
@@ -96,17 +113,42 @@ class _Run:
                 raise ReplacedEvent(row.topic, row.message_id)
 
 
-_run: ContextVar[_Run | None] = ContextVar("django_outbox_replies", default=None)
+_run: ContextVar[Run | None] = ContextVar("django_outbox_replies", default=None)
+
+
+def current_run() -> Run | None:
+    """Return the run of the handler or task that has called this code, if any."""
+    return _run.get()
+
+
+def one_run(consumer: Consumer) -> AbstractContextManager[object]:
+    """Return a block in which the calls of a handler and of its callbacks belong to the same run."""
+    return set_to(_run, _run_of(consumer))
 
 
 @contextmanager
-def checking_replies(sender: str) -> Iterator[None]:
+def checking_replies(sender: Consumer | str) -> Iterator[None]:
     """Surround the call of a handler, and raise ``ReplacedEvent`` at its end if a reply would be lost."""
     __traceback_hide__ = True
-    run = _Run(sender)
-    with set_to(_run, run):
-        yield
+    run = _run.get()
+    if isinstance(sender, str):
+        run = Run(sender)
+    elif run is None or run.is_in_call:
+        run = _run_of(sender)
+    run.is_in_call = True
+    try:
+        with set_to(_run, run):
+            yield
+    finally:
+        run.is_in_call = False
     run.refuse_replaced()
+
+
+def _run_of(consumer: Consumer) -> Run:
+    """Return a new run. ``on_give_up`` replies in the name of its handler."""
+    owner = consumer.reacts_for or consumer
+    # The events of a handler without a transaction were not rolled back, so those of on_give_up only add.
+    return Run(owner.name, consumer.name if owner.mode is Mode.SEEN else "")
 
 
 def note_replies(
@@ -124,6 +166,6 @@ def _reply_model() -> Any:
     return apps.get_model("django_outbox", "Reply")
 
 
-def _hash(*parts: str | None) -> str:
-    """Return one half of a ``Reply.digest``."""
+def short_hash(*parts: str | None) -> str:
+    """Return a part of a ``Reply.digest``."""
     return blake2b(json.dumps(parts).encode(), digest_size=8).hexdigest()

@@ -156,9 +156,11 @@ class Migration(migrations.Migration):
         CreateMissingModel(
             name="Reply",
             fields=[
-                ("digest", models.CharField(max_length=32, primary_key=True, serialize=False)),
+                ("digest", models.CharField(max_length=40, primary_key=True, serialize=False)),
                 ("sender", ExactCharField(max_length=255)),
+                ("handled_id", models.UUIDField(null=True)),
                 ("message_id", models.UUIDField()),
+                ("fingerprint", models.CharField(default="", max_length=41)),
                 ("first_run_at", models.DateTimeField()),
                 ("last_run_at", models.DateTimeField()),
             ],

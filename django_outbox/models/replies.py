@@ -11,27 +11,39 @@ from django_outbox.databases.columns import ExactCharField
 from django_outbox.models.features import DATABASE_FEATURES
 from django_outbox.models.outbox import OutboxMessage
 
+_DIGEST_LENGTH = 40
+
 
 class ReplyQuerySet(models.QuerySet["Reply"]):
     """Filters for replies."""
 
-    def unused(self) -> ReplyQuerySet:
-        """Return the replies that were last enqueued over a day ago and whose message no longer exists."""
-        messages = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
-        # The age protects a reply that is enqueued again while the query runs.
-        old = self.filter(last_run_at__lt=DatabaseNow() - timedelta(days=1))
-        return old.filter(~models.Exists(messages))
+    def beginning_with(self, prefix: str) -> ReplyQuerySet:
+        """Return the replies whose digest has this beginning. Unlike LIKE, a range always uses the index."""
+        return self.filter(digest__range=(prefix, prefix.ljust(_DIGEST_LENGTH, "f")))
+
+    def unused(self, age: timedelta) -> ReplyQuerySet:
+        """Return the replies that no run has given for ``age``, and whose two messages are deleted."""
+        own = OutboxMessage.objects.filter(message_id=models.OuterRef("message_id"))
+        handled = OutboxMessage.objects.filter(message_id=models.OuterRef("handled_id"))
+        # A day protects a reply that is enqueued again while the query runs.
+        old = self.filter(last_run_at__lt=DatabaseNow() - max(age, timedelta(days=1)))
+        return old.filter(~models.Exists(own), ~models.Exists(handled))
 
 
 class Reply(models.Model):
-    """An event that a handler has enqueued with its own id and ``on_conflict="ignore"``."""
+    """An event from ``reply()``, or one that a handler has enqueued with ``on_conflict="ignore"``."""
 
-    # A hash of the tenant, the sender and the handled message, followed by a hash of ``message_id``.
+    # A hash of the tenant, the sender and the handled message. From reply(), a hash of the content without
+    # its personal fields and the revision follow. From enqueue(), a hash of ``message_id`` follows.
     # It is the primary key, because an upsert on another unique index locks gaps on MySQL.
-    digest = models.CharField(max_length=32, primary_key=True)
+    digest = models.CharField(max_length=_DIGEST_LENGTH, primary_key=True)
     # The consumer or task whose handler has enqueued it.
     sender = ExactCharField(max_length=255)
+    # The message that reply() was called with.
+    handled_id = models.UUIDField(null=True)
     message_id = models.UUIDField()
+    # If the payload has personal fields: a hash that identifies SECRET_KEY, and a hash of the payload with it.
+    fingerprint = models.CharField(max_length=41, default="")
     # When the first and the last run that enqueued it began. The replies of one run have the same time.
     first_run_at = models.DateTimeField()
     last_run_at = models.DateTimeField()

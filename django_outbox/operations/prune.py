@@ -460,8 +460,10 @@ def _due_rows(
             yield _DueRows("consumer_processes", gone.order_by("id"))
         if uses_sql(database_for(alias).connection) and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
-        if uses_sql(database_for(alias).connection) and has_table(Reply, alias):
-            yield _DueRows("replies", Reply.objects.using(alias).unused().order_by("pk"))
+        has_replies = uses_sql(database_for(alias).connection) and has_table(Reply, alias)
+        if has_replies and retention.processed is not None:
+            replies = Reply.objects.using(alias).unused(retention.processed)
+            yield _DueRows("replies", replies.order_by("pk"))
         for name, expired in prunable.expired_rows.items():
             if (due := expired(alias)) is not None:
                 yield _DueRows(name, due)

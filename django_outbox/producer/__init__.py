@@ -1,6 +1,6 @@
 """Write events to the outbox, in the same transaction as the business change.
 
-enqueuing.py has ``enqueue()`` and ``enqueue_many()``.
+enqueuing.py has ``enqueue()`` and ``enqueue_many()``. replying.py has ``reply()``, which calls ``enqueue()``.
 
 An event is converted to JSON, validated and encrypted (draft.py), and one INSERT stores its row
 (storing.py) after locking that of its aggregate (databases/row_locks.py). An invalid event is refused

@@ -72,11 +72,11 @@ def test_a_corrected_reply_fails_the_attempt(how):
 
 
 @on_every_database
-def test_a_reply_has_a_row_until_its_message_is_deleted_and_a_day_has_passed():
+def test_a_reply_has_a_row_until_its_message_is_deleted_and_the_inbox_forgets():
     reply(FIRST)
     assert Reply.objects.values_list("sender", "message_id").get() == ("ledger", REPLY_ID)
     assert not MessageKey.objects.exists()
-    Reply.objects.update(last_run_at=DatabaseNow() - timedelta(days=2))
+    Reply.objects.update(last_run_at=DatabaseNow() - timedelta(days=8))
     assert prune().others["replies"] == 0
     OutboxMessage.objects.all().delete()
     assert prune().others["replies"] == 1

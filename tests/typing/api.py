@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import assert_type
 from uuid import UUID
 
-from django_outbox import Event, Message, current_context, enqueue, enqueue_many
+from django_outbox import Event, Message, current_context, enqueue, enqueue_many, reply
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers import Processed, consumer, process_once
 from django_outbox.context import HandlingContext, context
@@ -34,6 +34,12 @@ def the_producer(invoice: Invoice) -> None:
     enqueue("invoice.issued")  # type: ignore[call-overload]
     enqueue("invoice.issued", {}, headers={"a": b"bytes"})  # type: ignore[dict-item]
     enqueue("invoice.issued", {}, on_conflict="overwrite")  # type: ignore[call-overload]
+
+
+def replying(message: Message) -> None:
+    assert_type(reply(message, "entry.booked", {"id": 1}), OutboxMessage | None)
+    reply(message, "entry.booked")  # type: ignore[call-overload]
+    reply("entry.booked", "entry.booked", {})  # type: ignore[call-overload]
 
 
 def the_rows() -> None:

@@ -13,12 +13,13 @@ from celery.exceptions import Ignore, Reject, Retry
 from django.core.management import call_command
 from django.db import OperationalError, connection, connections, transaction
 
-from django_outbox import enqueue
+from django_outbox import enqueue, reply
 from django_outbox.encryption import Erased
 from django_outbox.models import Delivery, Outage, OutboxMessage, Quota
 from tests.support.databases import on_every_database, on_mysql
 from tests.support.durable_shop import book, booked, outcomes
 from tests.support.early_commits import commit_early
+from tests.support.publishing import make_message
 
 ORDER = {"headers": {"outbox-order-key": "invoice 7"}}
 
@@ -489,13 +490,13 @@ def test_a_task_cannot_drop_a_corrected_reply(durable, is_atomic, ids, error):
     runs = list(zip(ids, "ABA", strict=False))
 
     @durable.task("shop.reply", atomic=is_atomic)
-    def reply():
+    def answer():
         name, result = runs.pop(0)
         reply_id = uuid5(NAMESPACE_URL, name)
         with transaction.atomic():
             enqueue("entry.booked", {"n": result}, message_id=reply_id, on_conflict="ignore")
 
-    reply.delay()
+    answer.delay()
     durable.work()
     call = Delivery.objects.filter(destination__name="celery-tasks")
     for _ in ids[1:]:
@@ -503,3 +504,20 @@ def test_a_task_cannot_drop_a_corrected_reply(durable, is_atomic, ids, error):
         call_command("outbox_replay", *options, stdout=StringIO())
         durable.later()
     assert error in call.dead().get().last_error
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_task_that_runs_again_sends_only_its_corrected_replies(durable, is_atomic):
+    runs = ["XA", "XB", "XA"]
+    message = make_message()
+
+    @durable.task("shop.reply", atomic=is_atomic)
+    def answer():
+        for result in runs.pop(0):
+            reply(message, "entry.booked", {"n": result})
+
+    for _ in range(3):
+        answer.delay()
+        durable.work()
+    sent = OutboxMessage.objects.filter(topic="entry.booked").order_by("id")
+    assert "".join(each.payload["n"] for each in sent) == "XABA"
