@@ -231,7 +231,7 @@ class _Content:
         return all(are_equal(self._payload, each.payload) for each in stored.only("payload"))
 
 
-def _keyed(text: str, secret: str) -> str:
+def _keyed(text: str, secret: str | bytes) -> str:
     __traceback_hide__ = True
     return salted_hmac(_SALT, text, secret, algorithm="sha256").hexdigest()
 

@@ -119,6 +119,12 @@ def test_a_run_sends_only_the_replies_that_have_changed(runs, expected):
     assert sent() == expected
 
 
+@on_postgresql_and_mysql
+def test_a_reply_takes_three_statements_beside_its_event(django_assert_num_queries):
+    with transaction.atomic(), django_assert_num_queries(4):
+        answer(ORDER, "A")
+
+
 def test_a_clock_that_goes_back_loses_no_correction():
     handle_each("A")
     ahead = F("last_run_at") + timedelta(hours=1)
