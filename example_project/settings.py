@@ -53,10 +53,12 @@ if SERVICE:
 if SERVICE == "billing":
     INSTALLED_APPS += ["example_project.billing"]
     OUTBOX["CELERY"]["SEND_TO"] = {"example.invoices": ["invoice.*"]}
+    OUTBOX["CELERY"]["RECEIVE_FROM"] = ["example.bookings"]
 
 if SERVICE == "ledger":
     INSTALLED_APPS += ["example_project.ledger"]
     OUTBOX["CELERY"]["RECEIVE_FROM"] = ["example.invoices"]
+    OUTBOX["CELERY"]["SEND_TO"] = {"example.bookings": ["entry.*"]}
     OUTBOX["CELERY"]["DURABLE"] = ["#"]
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]  # The tasks replace them.
     OUTBOX_ENCRYPTION["TOPIC_KEYS"] = {"invoice.issued": "INVOICE_KEYS"}
@@ -78,3 +80,6 @@ if not SERVICE:
     INSTALLED_APPS += ["example_project.billing", "example_project.ledger"]
     OUTBOX["PUBLISH_ON_COMMIT"] = env.bool("OUTBOX_PUBLISH_ON_COMMIT", default=DEBUG)
     integrations.configure(globals(), env)
+
+# The ledger's Celery task replies to billing, which needs an SQL database.
+SEND_REPLIES = "CELERY" in OUTBOX and not database_url.startswith("mongodb")

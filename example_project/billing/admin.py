@@ -38,7 +38,7 @@ class InvoiceLineInline(admin.TabularInline):
 class InvoiceAdmin(admin.ModelAdmin):
     """Drafts can be edited; what happens to them afterwards goes through the service functions."""
 
-    list_display = ["__str__", "customer", "state", "total", "currency", "issued_on"]
+    list_display = ["__str__", "customer", "state", "total", "currency", "issued_on", "is_booked"]
     list_filter = ["state"]
     list_select_related = ["customer"]
     inlines = [InvoiceLineInline]

@@ -1,4 +1,4 @@
-"""Billing's consumer, which learns of payments from Stripe's webhooks."""
+"""Billing's consumers, which get the ledger's replies and Stripe's webhooks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ from django_outbox import Message
 from django_outbox.consumers import consumer
 from example_project.billing.models import Invoice
 from example_project.billing.services import record_payment
+
+
+def mark_booked(message: Message) -> None:
+    """Note that the ledger has booked an invoice."""
+    Invoice.objects.filter(number=message.payload["number"]).update(is_booked=True)
+
+
+if settings.SEND_REPLIES:
+    consumer("entry.booked", name="billing.bookings")(mark_booked)
 
 
 def record_card_payment(webhook: Message) -> None:

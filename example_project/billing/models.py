@@ -44,6 +44,7 @@ class Invoice(models.Model):
         _("total"), max_digits=12, decimal_places=2, default=Decimal(0), editable=False
     )
     issued_on = models.DateField(_("issued on"), null=True, editable=False)
+    is_booked = models.BooleanField(_("booked"), default=False, editable=False)
     version = models.PositiveIntegerField(default=0, editable=False)
 
     def __str__(self) -> str:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from celery import Task, shared_task
 from celery.utils.log import get_task_logger
+from django.conf import settings
 
-from django_outbox import Message
+from django_outbox import Message, reply
 from django_outbox.contrib.celery import ConsumerMixin
 from example_project.ledger.booking import Account, book
 from example_project.ledger.models import Entry
@@ -40,5 +41,8 @@ class LedgerTask(ConsumerMixin, Task):  # type: ignore[misc]
 def book_invoice(message: Message) -> None:
     """Book an invoice or its payment. One task has both topics, so that they keep their order."""
     book(message)
+    if message.topic == "invoice.issued" and settings.SEND_REPLIES:
+        # The reply commits with the booking. Billing gets it once, even if the ledger is restored.
+        reply(message, "entry.booked", {"number": message.payload["number"]})
     if message.topic == "invoice.paid":
         report_balance.delay(message.payload["number"])  # The call commits with the booking.

@@ -57,3 +57,13 @@ class LedgerTests(OutboxTestMixin, TestCase):
             self.outbox.drain()
         [line] = logs.output
         self.assertIn("has a balance of 0.00", line)
+
+    @skipUnless(settings.SEND_REPLIES, "OUTBOX_CELERY_URL is not set")
+    def test_the_reply_tells_billing_that_the_invoice_is_booked(self) -> None:
+        self.outbox.drain(twice=True)
+        self.invoice.refresh_from_db()
+        reply = self.outbox.assert_enqueued(
+            "entry.booked", {"number": self.invoice.number}, count=1
+        )
+        self.assertEqual(reply.aggregate_id, str(self.invoice.pk))
+        self.assertTrue(self.invoice.is_booked)

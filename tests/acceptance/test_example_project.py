@@ -215,10 +215,10 @@ def test_beat_and_a_celery_worker_book_the_examples_invoice(
     ):
         inbox = "SELECT consumer FROM django_outbox_processedmessage ORDER BY consumer"
         wait_until(
-            lambda: database.execute(inbox).rowcount == 3, "both events and the call are done"
+            lambda: database.execute(inbox).rowcount == 4, "the events and the call are done"
         )
         handled = [name for (name,) in database.execute(inbox)]
-        assert handled == ["celery-tasks", "ledger.invoices", "ledger.invoices"]
+        assert handled == ["billing.bookings", "celery-tasks", "ledger.invoices", "ledger.invoices"]
         assert database.execute("SELECT * FROM ledger_entry").rowcount == 4
 
 

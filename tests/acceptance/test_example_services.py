@@ -1,4 +1,4 @@
-"""The commands of the example's README, with a relay and a worker that are killed at the worst time."""
+"""The commands of the example's README, with workers that are killed at the worst time."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from tests.docs.celery_project import Terminals
 pytestmark = pytest.mark.timeout(600)
 
 README = (ROOT / "example_project/README.md").read_text("utf-8")
-SET_UP, RUNNING, COUNT = re.findall(r"^```console\n.*?^```\n", README, re.M | re.S)
+SET_UP, RUNNING, COUNT, BOOKED = re.findall(r"^```console\n.*?^```\n", README, re.M | re.S)
 RELAY, WORKER, ISSUE = re.findall(r"^\$ (.+)", RUNNING, re.M)
 
 #: Makes a process hang after it has called a function, if it was started with HANG.
@@ -34,6 +34,8 @@ if "HANG" in os.environ:
     settle.settle = hanging(lambda *args, **kwargs: None, "relay")
 """
 BEFORE_COMMITTING = 'book = hanging(book, "worker")\n'
+QUEUES = ("example.invoices", "example.bookings")
+REPLAY = "SERVICE=billing python manage.py outbox_replay --topic invoice.issued"
 PAY = "from example_project.billing.services import record_payment; record_payment(1)"
 
 
@@ -47,7 +49,7 @@ def terminals(tmp_path, rabbitmq, monkeypatch):
         terminals.append("example_project/ledger/booking.py", HANG + BEFORE_COMMITTING)
         yield terminals
     rabbitmq.disconnect()  # The connection has been idle.
-    topology, _ = read_topology({"QUEUES": {"example.invoices": {"TYPE": "classic"}}})
+    topology, _ = read_topology({"QUEUES": {name: {"TYPE": "classic"} for name in QUEUES}})
     queues = [item.name for item in topology.items() if isinstance(item, Queue)]
     for name in (*queues, "example.billing", "example.ledger"):
         rabbitmq.channel.queue_delete(name)
@@ -67,6 +69,8 @@ def wait_for_rows(terminals, service, rows, number):
 def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_killed(terminals):
     directory = terminals.directory
     terminals.reader.do(SET_UP)
+    backup = directory / "backup.sqlite3"
+    query(terminals, "ledger", f"VACUUM INTO '{backup}'")
     terminals.start("relay", f"env {RELAY}", HANG="1")
     terminals.start("worker", f"env {WORKER}", HANG="1")
     terminals.run(ISSUE)
@@ -89,7 +93,8 @@ def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_kille
     terminals.start("worker", f"env {WORKER}")
     wait_for_rows(terminals, "billing", f"{messages} WHERE status = 'published'", 10)
     wait_for_rows(terminals, "ledger", "ledger_entry", 20)
-    terminals.reader.do(COUNT)
+    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked", 10)
+    terminals.reader.do(COUNT + BOOKED)
 
     # The payment is behind the duplicates in the queue. Its task calls a durable one.
     terminals.run(f"SERVICE=billing python manage.py shell -c '{PAY}'")
@@ -98,6 +103,26 @@ def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_kille
     booked = "SELECT count(*) FROM ledger_entry GROUP BY reference ORDER BY reference"
     assert query(terminals, "ledger", booked) == [4] + [2] * 9
     assert query(terminals, "ledger", f"SELECT count(*) FROM {received}") == [11]
+
+    # The ledger is restored and books the invoices again. Billing skips the replies that it has.
+    replies = f"SELECT message_id FROM {messages} WHERE topic = 'entry.booked' ORDER BY 1"
+    first_replies = query(terminals, "billing", replies)
+    for file in directory.glob("ledger.sqlite3*"):
+        file.unlink()
+    backup.rename(directory / "ledger.sqlite3")
+    terminals.run(REPLAY)
+    terminals.start("relay", f"env {RELAY}")
+    terminals.start("worker", f"env {WORKER}")
+    sent = f"{messages} WHERE topic = 'entry.booked' AND status = 'published'"
+    wait_for_rows(terminals, "ledger", sent, 10)
+    terminals.run("SERVICE=billing python manage.py issue_invoices 1")
+    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked", 11)
+    terminals.stop("relay", "worker")
+    assert query(terminals, "billing", replies) == query(terminals, "ledger", replies)
+    assert set(first_replies) < set(query(terminals, "billing", replies))
+    assert query(terminals, "billing", "SELECT count(*) FROM django_outbox_processedmessage") == [
+        11
+    ]
 
     for service, other in (("billing", "ledger"), ("ledger", "billing")):
         tables = query(terminals, service, "SELECT name FROM sqlite_master")
