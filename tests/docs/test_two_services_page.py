@@ -3,7 +3,6 @@
 import re
 import sqlite3
 from contextlib import closing
-from uuid import UUID, uuid5
 
 import pytest
 
@@ -184,6 +183,6 @@ def test_the_ledger_books_each_invoice_although_the_key_changes(terminals, rabbi
     terminals.start("billing", f"{BILLING_WORKER} -c 1")
     run(ISSUE.replace("A-2", "A-6"))
     wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked AND number = 'A-6'", 1)
-    replies = f"SELECT message_id, causation_id FROM {MESSAGES} topic = 'entry.booked'"
-    [(reply, cause)] = query(terminals, "ledger", replies)
-    assert UUID(reply) == uuid5(UUID(cause), "entry.booked {'number': 'A-6'}")
+    replies = f"SELECT message_id, aggregate_type FROM {MESSAGES} topic = 'entry.booked'"
+    [(reply_id, _)] = query(terminals, "ledger", replies)
+    assert query(terminals, "billing", replies) == [(reply_id, "billing.invoice")]
