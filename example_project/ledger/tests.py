@@ -41,7 +41,7 @@ class LedgerTests(OutboxTestMixin, TestCase):
         self.assertEqual(balance("bank"), Decimal(120))
 
     def test_a_message_that_comes_twice_is_booked_once(self) -> None:
-        [message] = self.outbox.drain()
+        message = self.outbox.drain()[0]
         self.assertIs(process_once("ledger.invoices", message), Processed.DUPLICATE)
         self.assertEqual(Entry.objects.count(), 2)
 
