@@ -95,6 +95,7 @@ class FilterForm(forms.Form):
     until = _time_field(_("Created before"))
     aggregate = forms.CharField(required=False, max_length=360)
     correlation = forms.CharField(required=False, max_length=255)
+    causation = forms.CharField(required=False, max_length=255)
     source = forms.CharField(required=False, max_length=2000, label=_("Received from"))
     event = forms.CharField(required=False, max_length=2000)
     tag = forms.CharField(required=False, max_length=2000)
@@ -145,6 +146,7 @@ class FilterForm(forms.Form):
             aggregate_type=aggregate_type,
             aggregate_id=aggregate_id,
             correlation_id=clean["correlation"],
+            causation_id=clean["causation"],
             source=clean["source"],
             event_id=clean["event"],
             index_tags=tuple(tag for tag in clean["tag"].split(_BETWEEN_TAGS) if tag),
@@ -165,7 +167,7 @@ class FilterForm(forms.Form):
 
         ``after`` and ``before`` are left out, so that submitting the form starts a new search.
         """
-        names = ("state", "outbox", "aggregate", "correlation", "event", "tag")
+        names = ("state", "outbox", "aggregate", "correlation", "causation", "event", "tag")
         return [(name, value) for name in names if (value := self.data.get(name))]
 
     @staticmethod
@@ -184,7 +186,7 @@ class LetterForm(FilterForm):
     aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
     since = _time_field(_("Dead since"))
     until = _time_field(_("Dead before"))
-    state = outbox = task = correlation = source = event = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+    state = outbox = task = correlation = causation = source = event = tag = before = None  # type: ignore[assignment]  # Removes the fields.
 
     def selection(self) -> Selection | None:
         """Return the selection that the filters describe, or None if one of them is invalid."""
@@ -239,6 +241,7 @@ def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
         "until": _as_input(selection.until),
         "aggregate": aggregate,
         "correlation": selection.correlation_id,
+        "causation": selection.causation_id,
         "source": selection.source,
         "event": selection.event_id,
         "tag": _BETWEEN_TAGS.join(selection.index_tags),
@@ -338,6 +341,14 @@ class MessageList(ChangeList):
         """
         rows = self.result_list
         return {"model_admin": self.model_admin, "result_list": rows, "result_count": len(rows)}
+
+    @property
+    def searched_value(self) -> str:
+        """Return the bare id by which the list is filtered. The same value may be in other payloads."""
+        selection = self.selection
+        aggregate_id = "" if selection.aggregate_type else selection.aggregate_id
+        value = aggregate_id or selection.correlation_id or selection.event_id
+        return value or selection.causation_id
 
     @property
     def filters(self) -> str:

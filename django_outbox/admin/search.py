@@ -32,8 +32,8 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQuerySet, StoredDeadLetter
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
-from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped
-from django_outbox.operations.messages.received_ids import with_event_id
+from django_outbox.operations.messages.pasted import ids_in, readings, unwrapped, uuids_in
+from django_outbox.operations.messages.received_ids import known_to_consumers_as, with_event_id
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import declared_durable_tasks
 from django_outbox.operations.personal_data.index_tags import tags_to_search
@@ -107,7 +107,15 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
             return address
     if (message_id := _by_short_id(among, text)) is not None:
         return _page_of(admin, request, str(message_id))
-    selection = _by_topic(among, unwrapped(text)) or _among_all_received(among, unwrapped(text))
+    scan = known_to_consumers_as(among, uuids_in(text), SECONDS)
+    if scan.pk is not None:
+        return admin.page_address(scan.pk)
+    plain = unwrapped(text)
+    selection = _by_topic(among, plain) or _among_all_received(among, plain)
+    selection = selection or _by_cause(among, text)
+    if selection is None and not scan.is_complete:
+        told = _("The search timed out before it had checked the ids of older messages.")
+        _tell_once(admin, request, told, messages.WARNING)
     return None if selection is None else admin.list_address(query_string(selection))
 
 
@@ -120,7 +128,8 @@ def _search_exactly(
     found = set() if own is None else {own}
     if outbox_settings().celery.receive_from and not is_withheld and "\x00" not in text:
         found |= with_event_id(among, text, 2)
-    if len(found) > 1:
+    # A number may be in other payloads too, and the list offers to look there.
+    if len(found) > 1 or (found and own is None and text.isdecimal()):
         return admin.list_address(query_string(Selection(event_id=text)))
     if found:
         return admin.page_address(found.pop())
@@ -144,6 +153,16 @@ def _among_all_received(among: OutboxMessageQuerySet, text: str) -> Selection | 
     if not outbox_settings().celery.receive_from or "\x00" in text or _is_withheld(text):
         return None
     for selection in (Selection(source=text), Selection(event_id=text)):
+        if selection.find(among=among, newest_first=True, most=1, seconds=SECONDS).matches:
+            return selection
+    return None
+
+
+@sensitive_variables()
+def _by_cause(among: OutboxMessageQuerySet, text: str) -> Selection | None:
+    """Return the messages that were caused by one which is not stored here. No index has causes."""
+    for cause in map(str, uuids_in(text)[:1]):
+        selection = Selection(causation_id=cause)
         if selection.find(among=among, newest_first=True, most=1, seconds=SECONDS).matches:
             return selection
     return None

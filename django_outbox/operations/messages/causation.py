@@ -2,7 +2,7 @@
 
 The column ``causation_id`` has no index, because that would slow down every insert. The search for
 caused messages therefore reads a limited number of likely rows through existing indexes: those
-enqueued right after the message, those with its correlation id, and pending ones.
+enqueued right after the message, those with its correlation id or aggregate, and pending ones.
 """
 
 from __future__ import annotations
@@ -59,11 +59,18 @@ def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
     read = list(rows.filter(pk__gt=message.pk).order_by("pk")[:WINDOW])
     is_complete = len(read) < WINDOW
     if not is_complete:
+        last = read[-1][0]
         # A caused message inherits the correlation id, whose index has the messages that are not pending.
         settled = rows.exclude(status=Status.PENDING).exclude(correlation_id="")
-        related = settled.filter(correlation_id=message.correlation_id or own, pk__gt=read[-1][0])
+        related = settled.filter(correlation_id=message.correlation_id or own, pk__gt=last)
         pending = rows.filter(status=Status.PENDING)
         read += related.order_by("correlation_id", "pk")[:WINDOW]
+        if (
+            message.aggregate_id
+        ):  # A reply keeps the aggregate. A whole import may share the correlation id.
+            ended = rows.exclude(status=Status.PENDING).exclude(aggregate_id="")
+            same = ended.filter(aggregate_id=message.aggregate_id, pk__gt=last)
+            read += same.order_by("aggregate_id", "pk")[:WINDOW]
         read += pending.order_by("is_paused", "available_at", "pk")[:WINDOW]
         read += pending.order_by("-is_paused", "-available_at", "-pk")[:WINDOW]
     pks = sorted({pk for pk, cause in read if cause == own})

@@ -105,6 +105,7 @@ class Selection:
     aggregate_id: str = ""
     message_ids: tuple[UUID, ...] = ()
     correlation_id: str = ""
+    causation_id: str = ""
     numbers: str = ""
     """Match only the events that were sent with these numbers of a series, such as ``SERIES:3,7-9``."""
     source: str = ""
@@ -173,6 +174,7 @@ class Selection:
             or self.aggregate_type
             or self.aggregate_id
             or self.correlation_id
+            or self.causation_id
             or self.numbers
             or self.source
             or self.event_id
@@ -359,6 +361,8 @@ class Selection:
             yield "id", _("message id"), ids
         if self.correlation_id:
             yield "correlation", _("correlation id"), self.correlation_id
+        if self.causation_id:
+            yield "causation", _("caused by"), self.causation_id
         if self.numbers:
             yield "numbers", _("numbers"), self.numbers
         if self.source:
@@ -473,7 +477,7 @@ class Selection:
             with suppress(ValueError):
                 has_id |= Q(message_id=UUID(self.event_id))
             yield has_id
-        for name in ("aggregate_type", "aggregate_id", "correlation_id", "source"):
+        for name in ("aggregate_type", "aggregate_id", "correlation_id", "causation_id", "source"):
             if value := getattr(self, name):
                 yield Q(**{name: value})
 
