@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -42,15 +42,17 @@ from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import conditions
-from django_outbox.messages.routing import fitting_topic
+from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic
 from django_outbox.models import (
     AuditEntry,
     Delivery,
     DestinationKind,
+    OutboxMessage,
     OutboxMessageQuerySet,
     Status,
 )
 from django_outbox.models.paused import read_pauses
+from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import (
     CHUNK,
@@ -157,6 +159,8 @@ class _Reach:
     is_ticked: bool = False
     spared: frozenset[str] | None = None
     """As in ``Chosen``. If they are known, all other deliveries are changed, whatever their state is now."""
+    is_for_all: bool = False
+    """Whether the action covers all deliveries of a message, and not only those that its row stands for."""
 
     @property
     def has_deliveries(self) -> bool:
@@ -183,10 +187,12 @@ class _Reach:
     def deliveries(self, messages: OutboxMessageQuerySet) -> QuerySet[Delivery]:
         """Return the deliveries that the action applies to, for at most one chunk of messages."""
         keys = self._keys_of(messages)
-        if self.spared is None:
-            ids = self._listed_ids(list(keys))
-        else:
+        if self.spared is not None:
             ids = [pk for pk, pair in _unfinished(keys).items() if pair not in self.spared]
+        elif self.is_for_all:
+            ids = list(_unfinished(keys))
+        else:
+            ids = self._listed_ids(list(keys))
         rows = Delivery.objects.using(messages.db).filter(id__in=ids)
         return rows.filter(self._takes_delivery())
 
@@ -213,6 +219,23 @@ class _Reach:
         rows = rows.using(messages.db).filter(destination__kind__in=DestinationKind.values)
         return rows.filter(self._takes_delivery(), ~has_none(own))
 
+    def consumers(self, pks: Sequence[int]) -> dict[UUID, set[str]]:
+        """Return the consumers for which the action changes each of these messages, by message id."""
+        found = defaultdict[UUID, set[str]](set)
+        for ids in chunks(pks if self.has_deliveries else ()):
+            rows = _named(self.deliveries(every_message().filter(id__in=ids)))
+            for message_id, name in rows.values_list("message_id", "destination__name"):
+                found[message_id].add(name)
+        return found
+
+    def all_consumers(self, chosen: Chosen, among: OutboxMessageQuerySet) -> set[str]:
+        """Return the consumers for which the action changes any match of the filter."""
+        if chosen.counted or not self.has_deliveries:
+            return set().union(*self.consumers(chosen.counted).values())
+        rows = _named(self.all_deliveries(chosen.messages(among))).order_by()
+        with database_for(among.db).reading_many():
+            return set(rows.values_list("destination__name", flat=True).distinct())
+
     def _keys_of(self, messages: OutboxMessageQuerySet) -> dict[UUID, int]:
         """Return the primary keys, by message id, of the messages whose deliveries the action can change."""
         has_left = Q(status=Status.PUBLISHED)
@@ -238,6 +261,11 @@ class _Reach:
         if self.listed.error and not self.is_ticked and self.spared is None:
             found &= self.listed.has_error()
         return found
+
+
+def _named(rows: QuerySet[Delivery]) -> QuerySet[Delivery]:
+    """Leave out the calls of tasks, whose consumer says nothing about them."""
+    return rows.exclude(destination__name__in=TASK_CONSUMERS)
 
 
 def _replays(messages: OutboxMessageQuerySet) -> OutboxMessageQuerySet:
@@ -301,7 +329,8 @@ class MessageFlow(Flow[Chosen]):
         if chosen.selection is not None:
             return _Reach(action.action, chosen.selection)
         listed = selection_in(_list_query(self.request, chosen)) or Selection()
-        return _Reach(action.action, listed, is_ticked=True)
+        is_for_all = bool(self.request.POST.get("from_page"))
+        return _Reach(action.action, listed, is_ticked=True, is_for_all=is_for_all)
 
     def _count_ticked(
         self, reach: _Reach, chosen: Chosen, among: OutboxMessageQuerySet, audience: Audience
@@ -354,19 +383,23 @@ class MessageFlow(Flow[Chosen]):
         plan["shown_at"] = chosen.shown_at
         if chosen.spared is not None:
             plan["spared"] = chosen.spared
+        reach = replace(self._reach(action, chosen), spared=_spared_in(plan))
         if selection := chosen.selection:
             plan[SELECTION] = selection.as_json()
             plan["after"] = selection.after
             which = _("everything that matches: %s") % selection.describe()
-            return Start(plan, selection, partial(audit_selection, request, which, title, reason))
+            logged = _logged(selection, reach.all_consumers(chosen, among))
+            return Start(plan, logged, partial(audit_selection, request, which, title, reason))
         plan["ids"] = list(chosen.ids)
         named = chosen.messages(among).order_by("id")
         ids = tuple(named.values_list("message_id", flat=True))
-        reach = replace(self._reach(action, chosen), spared=_spared_in(plan))
         counted = named.filter(pk__in=chosen.counted or chosen.ids)
         rows = list(reach.changeable(_accepted(reach, counted, consent).not_leased()))
-        logged = Selection(message_ids=ids) if ids else "no existing message"
-        return Start(plan, logged, partial(audit_rows, request, rows, title, reason))
+        consumers = reach.consumers([each.pk for each in rows])
+        logged = "no existing message"
+        if ids:
+            logged = _logged(Selection(message_ids=ids), set().union(*consumers.values()))
+        return Start(plan, logged, partial(_audit_each, request, rows, consumers, title, reason))
 
     def work(self, step: Step) -> bool:
         """Change the next chunks of messages, and return whether the action is complete."""
@@ -470,6 +503,27 @@ class MessageFlow(Flow[Chosen]):
         return self.admin.list_address()
 
 
+def _logged(selection: Selection, consumers: Iterable[str]) -> str:
+    """Describe the messages and their consumers for the audit log."""
+    names = ", ".join(sorted(consumers))
+    return f"{described(selection)}, for {names}" if names else described(selection)
+
+
+def _audit_each(
+    request: HttpRequest,
+    rows: Sequence[OutboxMessage],
+    consumers: Mapping[UUID, set[str]],
+    title: str,
+    reason: str,
+) -> None:
+    """Write an entry that names its consumers into Django's admin log for each message."""
+    by_names = defaultdict[str, list[OutboxMessage]](list)
+    for row in rows:
+        by_names[", ".join(sorted(consumers.get(row.message_id, ())))].append(row)
+    for names, own in by_names.items():
+        audit_rows(request, own, f"{title} ({names})" if names else title, reason)
+
+
 def _accepted(
     reach: _Reach, messages: OutboxMessageQuerySet, consent: Consent
 ) -> OutboxMessageQuerySet:
@@ -563,7 +617,7 @@ def command_for(action: AdminAction, selection: Selection) -> str:
         return ""
     if selection.index_tags or selection.after or selection.before:
         return ""
-    if selection.source or selection.event_id:
+    if selection.source or selection.event_id or selection.causation_id:
         return ""
     if selection.aggregate_id and not selection.aggregate_type:
         return ""
@@ -590,7 +644,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         return admin.redirect_with_message(request, _("Select at least one message."), back)
     action = ACTIONS[name]
     chosen = _chosen(admin, request, action)
-    flow = MessageFlow(admin, request, action.name)
+    flow = MessageFlow(admin, request, action.slug)
     return flow.respond(action, chosen, _back(admin, request, chosen))
 
 
@@ -598,7 +652,7 @@ def confirmation_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> 
     """Show the confirmation page for one of Django's own actions, which never starts the action."""
     action = ACTIONS[name]
     chosen = _chosen(admin, request, action)
-    flow = MessageFlow(admin, request, action.name)
+    flow = MessageFlow(admin, request, action.slug)
     return flow.confirmation_page(action, chosen, _back(admin, request, chosen))
 
 

@@ -112,8 +112,8 @@ ACTIONS: Final = {
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "Messages that these were blocking will follow. You can restore a discarded message"
-                " until it is pruned, unless it is a revoked call. The reason is stored with it."
+                "You can restore a discarded message until it is pruned, unless it is a revoked"
+                " call. The reason is stored with it."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             frozenset({MessageState.DEAD, MessageState.WAITING, *MessageState.WAITING.parts}),
@@ -291,9 +291,9 @@ class Flow[C: Chosen](BulkAction):
     #: The first word of the action's code in the audit log.
     subject: ClassVar[str]
 
-    def __init__(self, admin: MessagesAdmin, request: HttpRequest, name: str) -> None:
-        super().__init__(admin, request, f"{self.subject}.{name}")
-        self.name = name
+    def __init__(self, admin: MessagesAdmin, request: HttpRequest, slug: str) -> None:
+        super().__init__(admin, request, f"{self.subject}.{slug}")
+        self.name = ACTIONS[slug].name
 
     @abstractmethod
     def preview(self, action: AdminAction, chosen: C, audience: Audience) -> Confirmation:
@@ -337,6 +337,7 @@ class Flow[C: Chosen](BulkAction):
             "action": action,
             "preview": seen,
             "chosen": seen.chosen,
+            "released": seen.audience.releases.count() if action.is_dangerous else None,
             "notices": [*_left_out(counts), *seen.warnings],
             "forgotten": counts.forgotten and forgotten_text(counts.forgotten),
             "passed": counts.passed and out_of_order_text(counts.passed),

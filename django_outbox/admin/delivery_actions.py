@@ -157,9 +157,12 @@ class Chosen(Choice):
         }
         return rows.filter(id__lte=self.last).exclude(later.get(self.state, Q()))
 
-    def describe(self) -> str:
-        """Describe the deliveries in English for the audit log, without the text of any error."""
-        which = f"{len(self.ids)} selected" if self.ids else f"all {self.state}"
+    def describe(self, rows: QuerySet[Delivery]) -> str:
+        """Describe the chosen ``rows`` in English for the audit log, without the text of any error."""
+        which = f"all {self.state}"
+        if self.ids:
+            ids = tuple(rows.order_by("id").values_list("message_id", flat=True))
+            which = described(Selection(message_ids=ids)) if ids else "no existing message"
         if self.fault and not self.ids:
             which += " with one failure"
         if self.filters != Selection() and not self.ids:
@@ -229,7 +232,7 @@ class DeliveryFlow(Flow[Chosen]):
         if chosen.filters != Selection():
             plan["chosen"]["filters"] = SELECTION
             plan[SELECTION] = chosen.filters.as_json()
-        which = chosen.describe()
+        which = chosen.describe(self._rows(chosen))
         write = partial(audit_selection, self.request, which, str(action.title), reason)
         return Start(plan, which, write)
 
@@ -313,5 +316,5 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         back = admin.page_address(row_id(origin["from_page"]))
     elif origin["from_table"]:
         back = links.page("dead_letters")
-    flow = DeliveryFlow(admin, request, name)
+    flow = DeliveryFlow(admin, request, action.slug)
     return flow.respond(action, chosen, back, needs_reason=action.is_dangerous)

@@ -15,8 +15,8 @@ from django_outbox.admin.confirming import Flow
 def progress_page(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Show, continue or cancel a bulk action on messages or dead letters."""
     flows: dict[type[Flow[Any]], tuple[str, ...]] = {
-        actions.MessageFlow: ("requeue", "discard", "replay"),
-        delivery_actions.DeliveryFlow: ("requeue", "discard"),
+        actions.MessageFlow: ("requeue", "discard", "restore", "replay"),
+        delivery_actions.DeliveryFlow: ("requeue", "discard", "restore"),
         letter_queues.LetterFlow: ("requeue", "discard"),
     }
     offered = [flow(admin, request, name) for flow, names in flows.items() for name in names]

@@ -125,16 +125,21 @@ class ActionCommand(OutboxCommand):
         if others := reasons.total() - sum(number for _line, number in largest):
             self.say([f"{others:,} with other reasons"])
 
-    def carry_out(self, parts: Sequence[Part], ids: Sequence[UUID], logged: str) -> bool:
+    def carry_out(
+        self, parts: Sequence[Part], ids: Sequence[UUID], logged: str, action: Action | None = None
+    ) -> bool:
         """Preview or apply the action, and print the result. Return whether any work matched.
 
         ``ids`` are those that the operator has given. ``logged`` describes the selection in the audit
-        log, so it must not contain personal data.
+        log, so it must not contain personal data. ``action`` is logged instead of the command's own.
         """
         unmatched: Sequence[UUID] = ()
         if len(ids) > 1:  # For one id, the result tells, and a broker need not be read twice.
             unmatched = unmatched_among(ids, [part.selected for part in parts])
-        total = self._preview(parts) if self.options["dry_run"] else self._apply(parts, logged)
+        if self.options["dry_run"]:
+            total = self._preview(parts)
+        else:
+            total = self._apply(parts, logged, action or self.action)
         has_matched = total != Changed(others=total.others)
         if not has_matched:
             unmatched = ids
@@ -152,8 +157,10 @@ class ActionCommand(OutboxCommand):
 
     def _preview(self, parts: Sequence[Part]) -> Changed:
         total = Changed()
-        for part in parts:
-            preview = part.selected.preview(self.audience)
+        previews = [part.selected.preview(self.audience) for part in parts]
+        if (released := self.audience.releases.count()).number:
+            self.say([released.sentence])
+        for part, preview in zip(parts, previews, strict=True):
             counts = preview.counts
             total += counts
             if counts.changed or counts.skipped or counts.unhandled or counts.handled:
@@ -173,11 +180,11 @@ class ActionCommand(OutboxCommand):
             raise CommandError(lines(total.problems))
         return total
 
-    def _apply(self, parts: Sequence[Part], logged: str) -> Changed:
+    def _apply(self, parts: Sequence[Part], logged: str, action: Action) -> Changed:
         total = Changed()
         taken: list[str] = []
         reason = self.options["reason"]
-        with audited(f"{self.subject}.{self.action.name}", logged, reason=reason) as entry:
+        with audited(f"{self.subject}.{action.verb.value}", logged, reason=reason) as entry:
 
             def count(seen: int, changed: int) -> None:
                 entry.count = total.changed + changed  # The command may be interrupted.

@@ -80,7 +80,7 @@ class ChangingCommand(ActionCommand):
         self.say(rows.warnings())
         if action is RESTORE:
             self._list_reasons(rows, selection)
-        if not self.carry_out(parts, selection.message_ids, logged):
+        if not self.carry_out(parts, selection.message_ids, logged, action):
             text = f"Nothing to {action.name}: no {parts[0].one} matches ({selection.describe()})."
             self.say([text + self._advice(selection, rows, has_notice=bool(notice))])
             self.say(aggregate_hint(selection))

@@ -46,6 +46,7 @@ _HIDDEN: Final = "…"
 ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.requeue": _("Requeue messages"),
     "messages.discard": _("Discard messages"),
+    "messages.restore": _("Restore messages"),
     "messages.replay": _("Replay messages"),
     "messages.import": _("Import messages"),
     "messages.prune": _("Delete expired rows"),
@@ -53,6 +54,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.search": _("Search the arguments of a task"),
     "deliveries.requeue": _("Requeue or retry a consumer's messages"),
     "deliveries.discard": _("Discard a consumer's messages"),
+    "deliveries.restore": _("Restore a consumer's messages"),
     "deliveries.stop": _("Stop a running task or consumer"),
     "dead_letters.requeue": _("Requeue dead letters"),
     "dead_letters.discard": _("Discard dead letters"),
@@ -131,12 +133,12 @@ def user_name(user: Any) -> str:
 def described(selection: Selection) -> str:
     """Describe a selection's filters in English for the audit log.
 
-    The aggregate id, the correlation id and the error text are masked, because they could identify
-    a person.
+    The aggregate id, the correlation id, the causation id and the error text are masked, because they
+    could identify a person.
     """
     hidden = {
         name: _HIDDEN
-        for name in ("aggregate_id", "correlation_id", "error")
+        for name in ("aggregate_id", "correlation_id", "causation_id", "error")
         if getattr(selection, name)
     }
     with translation.override(None):

@@ -21,12 +21,12 @@ from django_outbox.models import AuditedMessage, AuditEntry
 
 #: The change with which a forced replay removes a message from the inbox of a consumer.
 FORCED = "force"
-#: The change with which a replay sends a message to one queue or task on a broker.
+#: The change with which a replay sends a message to all consumers, or to one queue or task on a broker.
 RESENT = "resend"
 #: The change for each dead letter of a requeue that a broker has not confirmed in full.
 ATTEMPTED = "attempt"
 #: The changes after which a message may be on its way to its consumers.
-REQUEUES = ("requeue", ATTEMPTED)
+REQUEUES = ("requeue", "restore", ATTEMPTED)
 
 _entry = ContextVar[AuditEntry | None]("django_outbox.audit_entry", default=None)
 
@@ -41,7 +41,7 @@ def note_changes(change: str, messages: Iterable[tuple[UUID, str]]) -> None:
 
     Call this in the transaction of the change, if there is one.
 
-    :param change: ``requeue``, ``discard``, ``replay``, ``ATTEMPTED``, ``FORCED`` or ``RESENT``.
+    :param change: ``requeue``, ``discard``, ``restore``, ``replay``, ``ATTEMPTED``, ``FORCED`` or ``RESENT``.
     :param messages: The id of each message, and the consumer or queue for which it is changed. That
         name is empty for a change in the outbox itself.
     """

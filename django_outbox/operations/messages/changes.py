@@ -30,7 +30,7 @@ from django_outbox.messages.routing import (
 )
 from django_outbox.messages.task_kinds import task_kind
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.operations.audit_trail import note_changes
+from django_outbox.operations.audit_trail import RESENT, note_changes
 from django_outbox.operations.messages.forgotten import (
     Include,
     Skipped,
@@ -148,7 +148,7 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
 
 def _restore(rows: OutboxMessageQuerySet, reason: str) -> int:
     """Make the messages among ``rows`` that an operator has discarded pending again."""
-    note_changes(RESTORE.name, _about_to_change(RESTORE, rows))
+    note_changes(RESTORE.verb.value, _about_to_change(RESTORE, rows))
     return lifecycle.undo_discard(rows.filter(RESTORE.takes))
 
 
@@ -176,6 +176,7 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
     becoming pending. Received events stay published, and get their deliveries at once.
     """
+    note_changes(RESENT, _about_to_change(REPLAY, rows))
     rows = rows.filter(REPLAY.takes)
     renewed = 0
     own: set[UUID] = set()

@@ -15,7 +15,8 @@ from time import monotonic
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from django.db.models import Case, CharField, Count, QuerySet, TextChoices, Value, When
+from django.db import Error as DatabaseError
+from django.db.models import Case, CharField, Count, OuterRef, Q, QuerySet, TextChoices, Value, When
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -23,6 +24,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
@@ -43,6 +45,8 @@ from django_outbox.models import (
     Status,
 )
 from django_outbox.models.paused import PauseWatch
+from django_outbox.operations.audit_trail import forced_among
+from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.forgotten import (
     Skipped,
     consumer_or_default,
@@ -57,6 +61,7 @@ from django_outbox.operations.receivers import (
     outward_publishers,
     publishers_of,
 )
+from django_outbox.operations.selected.releases import Releases
 
 #: Other consumers are looked up for at most this many of the deliveries that an action changes.
 INSPECTED = 10_000
@@ -79,6 +84,7 @@ class Fate(TextChoices):
     STILL_RUNS = "still_runs", _("Still runs for")
     MAY_RUN = "may_run", _("Not checked for every message, so it may run for")
     HANDLED = "handled", _("Already handled by")
+    MAY_HAVE_RUN = "may_have_run", _("Not checked for every replay, so it may have run for")
     SENT = "sent", _("Already sent to")
     STAYS_DEAD = "stays_dead", _("Stays dead for")
     STAYS_DISCARDED = "stays_discarded", _("Stays discarded for")
@@ -123,6 +129,8 @@ class Audience:
         """The number of messages for each fate and consumer. It is 0 if it is unknown."""
         self.discards = Counter[str]()
         """The notes of the discards that a restore undoes, with their numbers."""
+        self.releases = Releases()
+        """The later events that a discard lets proceed."""
         self._seconds = seconds
         self._until: float | None = None
         self._with_deliveries: set[UUID] = set()
@@ -163,8 +171,16 @@ class Audience:
         """Add the deliveries that the action changes, and the other deliveries of their messages."""
         columns = ("destination__kind", "destination__name", "topic")
         groups = list(changed.order_by().values_list(*columns).annotate(Count("id")))
-        for kind, name, topic, number in groups:
-            self.fates[_fate_of(verb), self._name(Place(kind, name), topic)] += number
+        if not groups:
+            return
+        if verb is Verb.DISCARD:
+            self.releases.add_deliveries(changed)
+        rest = Counter({(Place(kind, name), topic): number for kind, name, topic, number in groups})
+        for fate, place, topic in self._earlier_successes(verb, changed):
+            rest[place, topic] -= 1
+            self.fates[fate, self._name(place, topic)] += 1
+        for (place, topic), number in (+rest).items():
+            self.fates[_fate_of(verb), self._name(place, topic)] += number
         topics = {topic for _kind, _name, topic, _number in groups if not runner_of(topic)}
         if not topics:  # A call has only one delivery.
             return
@@ -187,6 +203,11 @@ class Audience:
 
     def add_unchanged(self, rows: QuerySet[Delivery]) -> None:
         """Add deliveries that the action leaves alone."""
+        skipped = []
+        for pk, place, topic in self._skipped_by_inbox(_replays(rows.filter(conditions.OPEN))):
+            skipped.append(pk)
+            self.fates[Fate.HANDLED, self._name(place, topic)] += 1
+        rows = rows.exclude(id__in=skipped)
         found = rows.values_list("destination__kind", "destination__name", "topic", _STATUS)
         for (kind, name, topic, status), number in Counter(found).items():
             place = Place(kind, name)
@@ -210,11 +231,20 @@ class Audience:
     ) -> None:
         """Add one chunk of the outbox rows that an action changes. ``topics`` counts them."""
         rest = Counter(topics)
-        if self._has_time():  # Otherwise, assume that no consumer has got them yet.
-            tried = rows.exclude(NEVER_ATTEMPTED[OutboxMessage].where)
-            messages = [message for message, _time in without_bodies(tried)]
+        replayed: dict[UUID, str] = {}
+        if verb is Verb.DISCARD:
+            self.releases.add_messages(rows)
+            replayed = dict(rows.exclude(replayed_at=None).values_list("message_id", "topic"))
+        if self._has_time():
+            is_new = Q(NEVER_ATTEMPTED[OutboxMessage].where, replayed_at=None)
+            messages = [message for message, _time in without_bodies(rows.exclude(is_new))]
             rest -= Counter(each.topic for each in messages)
-            self._inspect(verb, messages, Skipped(), None)
+            self._inspect(verb, messages, Skipped(), None, published=replayed)
+        else:  # Assume that no consumer has got the others yet.
+            for topic, number in Counter(replayed.values()).items():
+                rest -= Counter({topic: number})
+                for place in self._places(topic):
+                    self.fates[Fate.MAY_HAVE_RUN, self._name(place, topic)] += number
         for topic, number in rest.items():
             for place in self._places(topic):
                 self.fates[_fate_of(verb), self._name(place, topic)] += number
@@ -245,6 +275,8 @@ class Audience:
                 self.fates[_fate_of(verb), _behind(queue)] += 1
         for consumer, messages in by_consumer.items():
             handled = _remembered(consumer, messages)
+            if verb is Verb.DISCARD:
+                handled |= _forgotten_by_force(consumer, messages)
             for message in messages:
                 fate = Fate.HANDLED if message.id in handled else _fate_of(verb)
                 self.fates[fate, self._name(Place.of_consumer(consumer.name), message.topic)] += 1
@@ -261,10 +293,50 @@ class Audience:
             return True
         return monotonic() < self._until
 
+    def _earlier_successes(
+        self, verb: Verb, changed: QuerySet[Delivery]
+    ) -> Iterator[tuple[Fate, Place, str]]:
+        """Yield the fate, place and topic of each changed delivery that only repeats a success."""
+        for ids in id_chunks(_replays(changed)):
+            rows = Delivery.objects.using(changed.db).filter(id__in=ids)
+            if verb is Verb.DISCARD:
+                has_succeeded = ~Q(succeeded_at=None) | _is_published_again()
+                for place, topic in _listed(rows.filter(has_succeeded)):
+                    yield _unchanged(place, Status.DONE), place, topic
+                rows = rows.exclude(has_succeeded)
+            if self._has_time():
+                for _pk, place, topic in self._skipped_by_inbox(rows):
+                    yield Fate.HANDLED, place, topic
+            elif verb is Verb.DISCARD:
+                for place, topic in _listed(rows):
+                    yield Fate.MAY_HAVE_RUN, place, topic
+
+    def _skipped_by_inbox(self, rows: QuerySet[Delivery]) -> Iterator[tuple[int, Place, str]]:
+        """Yield the id, place and topic of those in one chunk of deliveries that an inbox records."""
+        by_consumer = defaultdict[str, dict[UUID, int]](dict)
+        own = rows.filter(destination__kind=DestinationKind.CONSUMER)
+        for pk, name, message_id in own.values_list("id", "destination__name", "message_id"):
+            by_consumer[name][message_id] = pk
+        for name, pks in by_consumer.items():
+            stored = OutboxMessage.objects.using(rows.db).filter(message_id__in=list(pks))
+            messages = [message for message, _time in without_bodies(stored)]
+            handled = _remembered(self._consumer(name), messages)
+            for message in messages:
+                if message.id in handled:
+                    yield pks[message.id], Place.of_consumer(name), message.topic
+
     def _inspect(
-        self, verb: Verb, messages: list[Message], skipped: Skipped, resend: Resend | None
+        self,
+        verb: Verb,
+        messages: list[Message],
+        skipped: Skipped,
+        resend: Resend | None,
+        published: Collection[UUID] = (),
     ) -> None:
-        """Decide the fate of each message at each place, from its deliveries and the inboxes."""
+        """Decide the fate of each message at each place, from its deliveries and the inboxes.
+
+        ``published`` has the ids of the messages whose replay is discarded.
+        """
         stored = _deliveries_of([each.id for each in messages], verb)
         for place, reached in self._reached(messages, skipped, resend).items():
             is_forced = bool(resend and resend.force and place == resend.places[0])
@@ -275,7 +347,11 @@ class Audience:
                 if delivery and not (delivery.is_renewed or is_restore):
                     continue
                 stored[message.id].pop(place, None)
-                fate = Fate.HANDLED if message.id in handled else _fate_of(verb)
+                fate = _fate_of(verb)
+                if message.id in handled:
+                    fate = Fate.HANDLED
+                elif message.id in published and place.kind == DestinationKind.PUBLISHER:
+                    fate = Fate.SENT
                 self.fates[fate, self._name(place, message.topic)] += 1
         for message in messages:
             if message.id not in self._with_deliveries:
@@ -330,6 +406,27 @@ def _fate_of(verb: Verb) -> Fate:
     return Fate.DROPPED if verb is Verb.DISCARD else Fate.RUNS
 
 
+def _replayed_message() -> OutboxMessageQuerySet:
+    own = OutboxMessage.objects.filter(message_id=OuterRef("message_id"))
+    return own.exclude(replayed_at=None)
+
+
+def _replays(rows: QuerySet[Delivery]) -> QuerySet[Delivery]:
+    """Return the deliveries that a replay may have renewed."""
+    return rows.filter(~Q(succeeded_at=None) | ~has_none(_replayed_message()))
+
+
+def _is_published_again() -> Q:
+    """Return a filter for the new deliveries with which a replay has replaced a publisher's done ones."""
+    earlier = _replayed_message().filter(replayed_at__lte=OuterRef("created_at"))
+    return Q(~has_none(earlier), destination__kind=DestinationKind.PUBLISHER)
+
+
+def _listed(rows: QuerySet[Delivery]) -> Iterator[tuple[Place, str]]:
+    for kind, name, topic in rows.values_list("destination__kind", "destination__name", "topic"):
+        yield Place(kind, name), topic
+
+
 def _unchanged(place: Place, status: str) -> Fate:
     """Return the fate of a delivery that the action leaves alone."""
     if status == Status.DONE:
@@ -345,6 +442,14 @@ def _remembered(consumer: Consumer, messages: list[Message]) -> set[UUID]:
     # A preview must work while an inbox is down. Each driver and cache backend has its own errors.
     with suppress(Exception):
         return remembered(consumer, messages)
+    return set()
+
+
+def _forgotten_by_force(consumer: Consumer, messages: list[Message]) -> set[UUID]:
+    """Return the ids of the messages whose success a forced replay has removed from the inbox."""
+    with suppress(DatabaseError):  # A broker works without the database.
+        forced = forced_among([each.id for each in messages])
+        return {message_id for message_id, name in forced if name == consumer.name}
     return set()
 
 

@@ -149,7 +149,8 @@ class SelectedDeliveries:
                 if self.action is not DISCARD:  # Wait for a transaction that is revoking one.
                     locked = Delivery.objects.using(rows.db).filter(id__in=ids).select_for_update()
                     list(locked.order_by("id").values_list("id"))
-                note_changes(self.action.name, rows.values_list("message_id", "destination__name"))
+                places = rows.values_list("message_id", "destination__name")
+                note_changes(self.action.verb.value, places)
                 if self.action is DISCARD:
                     recall_successes(rows)
                     changed = store.discard_replays(rows, reason) + store.discard(rows, reason)

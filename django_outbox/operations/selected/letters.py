@@ -127,6 +127,9 @@ class SelectedLetters:
         """Add the consumers. They are counted only if ``found`` lists exactly what the action changes."""
         queue = self.queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
         consumers_of = Inboxes(queue, datetime.now(UTC)).likely_consumers
+        if self.action is DISCARD:
+            ids = [each.id for each in found.letters]
+            audience.releases.add_letters(ids, is_all=is_all and not found.is_cut)
         if is_all and not found.is_cut:
             letters = ((message_in(each), consumers_of(each)) for each in found.letters)
             audience.add_letters(self.action.verb, queue, letters)
