@@ -111,9 +111,8 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
         """Return the message id, as a link to the message if it is stored in this outbox."""
         from django_outbox.operations.messages.selection import every_message
 
-        found = (
-            every_message().filter(message_id=call.message_id).values_list("pk", "topic").first()
-        )
+        own = every_message().filter(message_id=call.original_id or call.message_id)
+        found = own.values_list("pk", "topic").first()
         try:
             name = "admin:django_outbox_outboxmessage_change"
             address = found and reverse(name, args=found[:1], current_app=self.admin_site.name)

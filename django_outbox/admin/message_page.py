@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from copy import copy
-from dataclasses import dataclass
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.safestring import SafeString
-from django.utils.text import capfirst
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
@@ -23,27 +19,28 @@ from django_outbox.admin.arguments import (
     has_arguments,
     may_reveal_arguments,
 )
-from django_outbox.admin.audit import audit_rows, entries_of
+from django_outbox.admin.audit import audit_rows
 from django_outbox.admin.badges import badge, badge_of, note_outcomes, shown_state
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.confirming import offered_actions
+from django_outbox.admin.external_requests import shown_requests
+from django_outbox.admin.links import Links
 from django_outbox.admin.lists import aggregate_query, query_string
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
-from django_outbox.admin.story import name_of, story_context
+from django_outbox.admin.story import story_context
+from django_outbox.admin.timeline import operations_on, timeline
 from django_outbox.deliveries.recovery.stages import Stage, Work, stage_of, was_cancelled
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
-from django_outbox.foundation.logs.times import in_words
-from django_outbox.messages.routing import CALL_KINDS, TASK_CONSUMERS, Kind
+from django_outbox.messages.routing import CALL_KINDS, Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.audit import Actor, audited, user_name
-from django_outbox.operations.audit import entries as audit_entries
-from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, RESENT, changes_of
+from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.diagnoses.one_message import outages_of
 from django_outbox.operations.diagnoses.receiving import advice_for_unhandled
 from django_outbox.operations.messages.causation import cause_of, caused_by
 from django_outbox.operations.messages.changes import RESTORE
+from django_outbox.operations.messages.external_requests import MOST_REQUESTS
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import (
     SUCCEEDED,
@@ -60,143 +57,8 @@ from django_outbox.operations.messages.task_names import task_of
 from django_outbox.tenants import bound_to_outbox
 
 if TYPE_CHECKING:
-    from django.contrib.admin.models import LogEntry
     from django_stubs_ext import StrOrPromise
 
-
-# The timeline of one message, from its columns and the admin log.
-
-
-@dataclass(frozen=True, slots=True)
-class TimelineEntry:
-    """One past or upcoming step in the timeline of a message."""
-
-    at: datetime | None
-    title: str
-    detail: str = ""
-    kind: str = ""
-    """The style of the entry: ``good``, ``bad``, ``person`` or an empty string."""
-
-
-def timeline(
-    message: OutboxMessage, entries: Sequence[LogEntry], receivers: Sequence[Receiver] = ()
-) -> list[TimelineEntry]:
-    """Return a message's timeline: past events by time, then its attempts, then its current state.
-
-    ``message`` must come from ``with_state()``. ``entries`` are its entries in Django's admin log,
-    newest first. ``receivers`` are its outcomes at publishers, consumers and webhook endpoints. The
-    attempts are one summary entry, which a published message does not get.
-    """
-    clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
-    past = list(_origin(message))
-    for entry in reversed(entries):
-        by = _("by %(user)s") % {"user": user_name(entry.user)}
-        past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
-    if message.kind == Kind.DEBEZIUM:
-        detail = _(
-            "Debezium publishes the message when it reaches this point in the database's log"
-        )
-        past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
-    elif message.published_at is not None and message.kind != Kind.RECEIVED:
-        waited = in_words(message.published_at - message.created_at)
-        detail = _("%(time)s after it was enqueued") % {"time": waited}
-        if message.kind == Kind.DURABLE_TASK:
-            past.append(TimelineEntry(message.published_at, _("Ready for a worker"), detail))
-        else:
-            past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
-    past += [*_by_operators(message), *_at_receivers(receivers, task_of(message.topic))]
-    past.sort(key=lambda event: event.at or clock)
-    return [*past, *_attempts(message), *_present_state(message, clock)]
-
-
-def _origin(message: OutboxMessage) -> Iterator[TimelineEntry]:
-    if message.kind == Kind.RECEIVED:
-        detail = _("from %s") % message.source if message.source else ""
-        yield TimelineEntry(message.created_at, _("Received"), detail)
-    else:
-        detail = _("committed with its business transaction")
-        yield TimelineEntry(message.created_at, _("Enqueued"), detail)
-
-
-def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
-    """Yield each requeue and discard that included the message, whether in the admin or with a command."""
-    titles = {"requeue": _("Requeue"), "discard": _("Discard"), FORCED: _("Forced replay")}
-    titles |= {"replay": _("Forced replay"), ATTEMPTED: _("Attempted requeue"), RESENT: _("Replay")}
-    for change, entry in changes_of({message.message_id, as_received(message).id}, audit_entries()):
-        if "ids" in (entry.plan or {}):
-            continue  # Django's admin log has an entry for each outbox message that was ticked.
-        title = titles.get(change.change, change.change)
-        title += f" ({change.place})" if change.place not in ("", *TASK_CONSUMERS) else ""
-        title += f": {entry.reason}" if entry.reason else ""
-        by = (
-            _("by %(user)s, as one of %(number)s messages") if entry.count > 1 else _("by %(user)s")
-        )
-        by %= {"user": entry.actor, "number": f"{entry.count:,}"}
-        yield TimelineEntry(change.changed_at, title, by, "person")
-
-
-def _at_receivers(receivers: Sequence[Receiver], task: str) -> Iterator[TimelineEntry]:
-    for each in receivers:
-        if each.kind == "publisher" and each.destination is None:
-            continue  # It has the state of the message itself.
-        name = task if task and each.runs_tasks else name_of(each)
-        failure = each.failure
-        has_failed = each.state in (MessageState.DEAD, MessageState.EXPECTED)
-        if failure is not None and failure.exception and each.state != MessageState.DEAD:
-            title = _("Failed: %(name)s") % {"name": name}
-            yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
-        if each.at is not None and (each.is_done or has_failed):
-            label = _("failed") if each.state == MessageState.DEAD else str(each.state.label)
-            title = f"{capfirst(label)}: {name}"
-            yield TimelineEntry(each.at, title, kind="bad" if has_failed else "good")
-
-
-def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
-    # A requeue of a dead message resets the count, so attempts before that are not included.
-    if message.attempts and message.published_at is None:
-        title = ngettext("%d attempt", "%d attempts", message.attempts) % message.attempts
-        by = _("the last one by %s") % message.leased_by if message.leased_by else ""
-        yield TimelineEntry(None, title, by, "bad" if message.last_error else "")
-
-
-def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
-    due = message.available_at
-    match state_of(message):
-        case MessageState.IN_FLIGHT:
-            left = in_words((message.lease_expires_at or clock) - clock)
-            detail = _("%(relay)s is publishing it, and the lease expires in %(time)s") % {
-                "relay": message.leased_by or "?",
-                "time": left,
-            }
-            yield TimelineEntry(message.lease_expires_at, _("In flight"), detail)
-        case MessageState.DISCARDED:
-            yield TimelineEntry(
-                due if due <= clock else None, _("Discarded"), _("it will not be sent"), "bad"
-            )
-        case MessageState.BLOCKED:
-            yield TimelineEntry(
-                due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
-            )
-        case MessageState.PAUSED:
-            detail = _("its topic is paused, or that of an earlier message of its aggregate")
-            yield TimelineEntry(None, _("Paused"), detail)
-        case MessageState.OTHER_KIND:
-            detail = _("this project's relays do not publish messages of the kind “%(kind)s”") % {
-                "kind": message.kind
-            }
-            yield TimelineEntry(due, _("Other kind"), detail)
-        case MessageState.SCHEDULED:
-            title = _("Next attempt") if is_postponed(message) else _("Scheduled")
-            yield TimelineEntry(due, title, _("in %(time)s") % {"time": in_words(due - clock)})
-        case MessageState.RETRYING if due > clock:
-            detail = _("in %(time)s") % {"time": in_words(due - clock)}
-            yield TimelineEntry(due, _("Next attempt"), detail)
-        case MessageState.READY | MessageState.RETRYING:
-            detail = _("for %(time)s") % {"time": in_words(clock - due)}
-            yield TimelineEntry(due, _("Due"), detail)
-
-
-# The detail page of a message: its timeline, its masked payload and the message that blocks it.
 
 #: The message states for which the detail page shows advice about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
@@ -329,6 +191,8 @@ def _message_page(
     holds_others = state.status in (Status.PENDING, Status.DEAD)
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
         story = story_of(message, among.db)
+        links = Links(admin.admin_site, request)
+        requests = shown_requests(links, message, story, revealed=revealed)
     told = story_context(admin, request, message, story, revealed=revealed)
     deliveries = [each.delivery for each in story.receivers if each.delivery]
     # A replay would change nothing while no delivery has ended.
@@ -336,8 +200,8 @@ def _message_page(
     is_final |= is_open and state is MessageState.PUBLISHED
     cause, caused = cause_of(message, among), caused_by(message, among)
     note_outcomes([message, *filter(None, [cause]), *caused.messages])
-    event_id = as_received(message).canonical_event_id
-    chain = Selection(correlation_id=message.correlation_id or event_id)
+    identified = as_received(message)
+    chain = Selection(correlation_id=message.correlation_id or identified.canonical_event_id)
     top, meaning = _headline(message, story)
     outages = outages_of(message, story, among.db)
     if outages and shown_state(message) in (MessageState.READY, MessageState.RETRYING):
@@ -346,12 +210,16 @@ def _message_page(
     of_topic = Selection(outcome=MessageState.WAITING, topics=(topic,))
     states = {each.receiver.state for each in told["causes"]}
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
-    is_hidden = is_personal or told["has_traceback"] or can_see_call
+    has_outcome = any(each.has_outcome for each in requests)
+    is_hidden = is_personal or told["has_traceback"] or can_see_call or has_outcome
     context = {
         **told,
         "has_arguments": has_arguments(topic),
         "can_reveal_arguments": can_see_call,
         "arguments": arguments_html(as_call(message)) if revealed and can_see_call else "",
+        "external_requests": requests[:MOST_REQUESTS],
+        "has_more_requests": len(requests) > MOST_REQUESTS,
+        "consumers_id": identified.id if identified.id != message.message_id else None,
         "cause": cause and (cause, badge(cause)),
         "caused": caused,
         "effects": [(each, badge(each)) for each in caused.messages],
@@ -365,7 +233,7 @@ def _message_page(
         "outages": outages,
         "unhandled_advice": advice_for_unhandled([topic]) if is_unhandled else "",
         "waiting_link": admin.list_address(query_string(of_topic)),
-        "timeline": timeline(message, entries_of(message), story.receivers),
+        "timeline": timeline(message, story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
         "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",
         "payload": _revealed_html(message, payload) if revealed else masked_html(topic, payload),
@@ -399,6 +267,24 @@ def detail_page(
     if message is None:
         return admin.redirect_with_message(request, _("There is no such message."))
     return _message_page(admin, request, message, extra_context)
+
+
+def history_page(
+    admin: MessagesAdmin, request: HttpRequest, object_id: str, extra_context: dict[str, Any]
+) -> HttpResponse:
+    """List what operators have done with a message, in the admin or with a command."""
+    if not admin.has_view_permission(request):
+        raise PermissionDenied
+    message = _read_message(admin.get_queryset(request), unquote(object_id))
+    if message is None:
+        return admin.redirect_with_message(request, _("There is no such message."))
+    context = {
+        "title": _("History of admin actions"),
+        "subtitle": str(message.message_id),
+        "message": message,
+        "operations": operations_on(message),
+    }
+    return admin.respond(request, "operations.html", context | extra_context)
 
 
 def reveal(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:

@@ -124,6 +124,14 @@ class OutboxMessageAdmin(MessagesAdmin):
 
         return detail_page(self, request, object_id, extra_context or {})
 
+    def history_view(
+        self, request: HttpRequest, object_id: str, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show what operators have done with one message. Django's admin log has only a part of that."""
+        from django_outbox.admin.message_page import history_page
+
+        return history_page(self, request, object_id, extra_context or {})
+
     def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
         """Return the actions. A replay concerns all consumers, so a tab that lists only some has none."""
         from django_outbox.admin.lists import selection_in

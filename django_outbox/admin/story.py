@@ -152,8 +152,12 @@ def story_context(
         (queue, row, links.page("dead_letters", queue=queue, id=row.message_id))
         for queue, row in story.dead_letters
     ]
+    # A single consumer has its own button.
+    has_several = sum(each.receiver.delivery is not None for each in lines) > 1
+    can_discard = any(it.is_dangerous for each in lines for it in each.actions)
     return {
         "receivers": lines,
+        "can_discard_for_all": has_several and can_discard,
         "causes": causes,
         "other_receivers": lines[len(causes) :],
         "has_more_receivers": story.is_cut,
@@ -224,9 +228,7 @@ def _shown(
     is_failing = receiver.state in (MessageState.RETRYING, MessageState.DEAD)
     # The advice for an ordinary exception only says where to find its traceback.
     is_plain = failure is not None and receiver.cause == Cause.RAISED
-    repeats = (
-        failure is not None and receiver.reason.partition(", attempt ")[0] == failure.row.exception
-    )
+    repeats = failure is not None and receiver.reason == failure.row.exception
     offered = [action_for(each, state) for each in actions_on(admin, links.request, state)]
     work = Work(message, delivery, message.clock)  # type: ignore[attr-defined]  # annotated
     return ShownReceiver(

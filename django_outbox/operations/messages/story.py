@@ -35,6 +35,7 @@ from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
     DestinationKind,
+    ExternalCall,
     OutboxMessage,
     ProcessedMessage,
     Status,
@@ -45,6 +46,7 @@ from django_outbox.models import (
 )
 from django_outbox.models.paused import Paused, read_pauses
 from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.messages.external_requests import requests_for
 from django_outbox.operations.messages.states import (
     DELIVERY_STATES,
     MessageState,
@@ -103,6 +105,10 @@ class Receiver(Subject):
     """That delivery, annotated with its ``rank``."""
     running_time: timedelta | None = None
     """How long the attempt took with which a task or consumer has finished, if that is known."""
+    succeeded_at: datetime | None = None
+    """When the message had succeeded here before a replay, unless ``at`` is that time."""
+    skipped_at: datetime | None = None
+    """When the consumer has skipped a replay, because its inbox had the message."""
 
     @property
     def is_done(self) -> bool:
@@ -159,6 +165,16 @@ def story_of(row: OutboxMessage, alias: str) -> Story:
     paused = read_pauses(alias)
     receivers = [_with_pauses(each, row, paused) for each in (*publishers, *consumers, *others)]
     return Story(receivers, letters, len(deliveries) > MAX_DELIVERIES)
+
+
+def requests_of(row: OutboxMessage, story: Story) -> list[ExternalCall]:
+    """Return the external requests for a message. See ``requests_for()``."""
+    if row.kind in _FOR_CONSUMERS:
+        with suppress(*_UNREADABLE):
+            # An event of another topic can have the same id.
+            others = {each.name for each in all_consumers()} - {it.name for it in story.receivers}
+            return [each for each in requests_for(as_received(row)) if each.consumer not in others]
+    return []
 
 
 def _with_pauses(found: Receiver, row: OutboxMessage, paused: Paused) -> Receiver:
@@ -219,6 +235,10 @@ def _of_delivery(delivery: Delivery) -> Receiver:
         destination=destination.pk,
         delivery=delivery,
         running_time=running_time(delivery) if destination.kind == "consumer" else None,
+        # The discard of a replay ends the delivery with the time of its success.
+        succeeded_at=None
+        if delivery.succeeded_at == delivery.finished_at
+        else delivery.succeeded_at,
     )
 
 
@@ -306,6 +326,8 @@ def _consumers(
         failure = failures.get(name)
         if ("consumer", name) in known:
             found = known["consumer", name]
+            if name in handled:
+                found = _with_inbox(found, handled[name], row)
         elif name in handled:
             found = Receiver("consumer", name, MessageState.HANDLED, handled[name])
         elif failure is not None:
@@ -317,6 +339,40 @@ def _consumers(
         if found.is_django_task and run is not None:
             found = _with_run(found, run)
         yield replace(found, failure=failure)
+
+
+def _with_inbox(found: Receiver, handled_at: datetime | None, row: OutboxMessage) -> Receiver:
+    """Return the state of a delivery, corrected with the time at which the inbox recorded its message.
+
+    The delivery of a replay ends like any other, even if the inbox makes the consumer skip it.
+    """
+    delivery = found.delivery
+    if delivery is None:
+        return found
+    renewed_at = as_utc(delivery.requeued_at or delivery.created_at)
+    is_replay = bool(row.replayed_at or delivery.succeeded_at)
+    if (
+        handled_at is None
+    ):  # An inbox in the cache stores no time, so it is unknown which run it means.
+        is_ambiguous = is_replay and found.is_done and not delivery.requeued_at
+        return replace(found, at=None, running_time=None) if is_ambiguous else found
+    if as_utc(handled_at) >= renewed_at:
+        return found
+    # The discard of a forced replay has written the inbox row again.
+    first = min(handled_at, delivery.succeeded_at or handled_at)
+    if not found.is_done:
+        return replace(found, succeeded_at=first)
+    is_skipped = (
+        is_replay and delivery.last_attempted_at is not None
+    )  # Otherwise, it was discarded.
+    return replace(
+        found,
+        at=first,
+        attempts=None,
+        running_time=None,
+        succeeded_at=None,
+        skipped_at=delivery.finished_at if is_skipped else None,
+    )
 
 
 def _is_meant_for(consumer: Consumer, row: OutboxMessage) -> bool:
@@ -353,6 +409,8 @@ def _with_run(found: Receiver, run: TaskRun) -> Receiver:
     if found.running_time is None and (is_timed or run.status == "SUCCESSFUL"):
         found = replace(found, running_time=_between(run.last_attempted_at, run.finished_at))
     if run.status == "SUCCESSFUL":
+        if found.succeeded_at and run.finished_at and run.finished_at <= found.succeeded_at:
+            found = replace(found, succeeded_at=None, running_time=None)  # It has not run again.
         return replace(found, state=MessageState.HANDLED, at=run.finished_at, due_at=None)
     if run.status == "FAILED" and run.expired_at:
         return replace(found, state=MessageState.EXPIRED, at=run.expired_at, due_at=None)
@@ -387,7 +445,8 @@ def _in_inbox(message: Message, declared: Sequence[Consumer]) -> dict[str, datet
                     handled[each.name] = None
     for alias, names in by_alias.items():
         if has_table(ProcessedMessage, alias):
-            rows = ProcessedMessage.objects.using(alias)
+            # An event of another topic can have the same id. An imported row may have no topic.
+            rows = ProcessedMessage.objects.using(alias).filter(topic__in=("", message.topic))
             found = rows.filter(consumer__in=names, message_id=message.id)
             handled |= {
                 names[name]: at for name, at in found.values_list("consumer", "processed_at")
