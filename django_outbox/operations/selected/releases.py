@@ -73,7 +73,7 @@ class Releases:
 
     def __init__(self) -> None:
         self._deliveries: set[int] = set()
-        self._keys = defaultdict[int, set[int]](set)
+        self._keys = defaultdict[int, set[Any]](set)
         """The ordering keys in which a discarded delivery blocks others, by the destination's id."""
         self._messages: set[int] = set()
         self._aggregate_ids: set[str] = set()

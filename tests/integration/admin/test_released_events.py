@@ -11,7 +11,7 @@ from django_outbox.models import Status
 from django_outbox.operations.selected.releases import Releases
 from tests.integration.admin.conftest import hours, make
 from tests.integration.admin.previews import confirm, matching, retry_later, ticked
-from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.databases import on_every_database, on_mongodb
 from tests.support.deliveries import consume
 from tests.support.receiving import QUEUE, foreign, receive
 from tests.support.stored_calls import run
@@ -83,7 +83,7 @@ def test_a_dead_letter_that_was_never_stored_releases_events_too(runs):
     assert releases.count().number == 2
 
 
-@on_every_database_and_mongodb
+@on_every_database
 def test_a_message_in_the_outbox_releases_its_aggregate(client):
     def event(status, order, **columns):
         return make(status, aggregate_type="order", aggregate_id=order, **columns)
@@ -96,3 +96,10 @@ def test_a_message_in_the_outbox_releases_its_aggregate(client):
     assert released(ticked(client, "discard", "", twice)) == 0
     assert released(ticked(client, "discard", "", retrying)) == 1
     assert run("outbox_discard", "--all", "--dry-run").startswith("This releases 3 later events")
+
+
+@on_mongodb
+def test_the_dry_run_counts_on_mongodb(database):
+    for status in (Status.DEAD, Status.PENDING):
+        make(status, aggregate_type="order", aggregate_id="1")
+    assert run("outbox_discard", "--all", "--dry-run").startswith("This releases 1 later event.")

@@ -1,6 +1,7 @@
 """A message's page, its history and the audit log tell what has really happened."""
 
-from datetime import timedelta
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 
 import pytest
 from django.db.models import F
@@ -56,8 +57,20 @@ def page_of(client, message):
     return client.get(f"{LIST}{message.pk}/change/")
 
 
+@dataclass(eq=False)
+class Near:
+    """A stored time. On MySQL, each duplicate adds a microsecond to that of an inbox row."""
+
+    at: datetime
+
+    def __eq__(self, other):
+        return abs(self.at - other) < timedelta(microseconds=10)
+
+    __hash__ = None
+
+
 def times_of(page, title):
-    return [each.at for each in page.context["timeline"] if each.title == title]
+    return [Near(each.at) for each in page.context["timeline"] if each.title == title]
 
 
 def replay(message, *options):
@@ -120,7 +133,7 @@ def test_the_discard_of_a_replay_does_not_deny_the_first_run(client, shipped, op
     assert told(preview) == {"handled": "warehouse (1)"}
     confirm(client, preview)
     [handled] = times_of(page_of(client, shipped), "Handled: warehouse")
-    assert handled < shipped.created_at + timedelta(days=1, hours=1)
+    assert handled.at < shipped.created_at + timedelta(days=1, hours=1)
 
 
 def test_the_discard_of_a_replay_does_not_deny_what_a_broker_has_got(browse):
