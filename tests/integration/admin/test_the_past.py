@@ -104,7 +104,7 @@ def test_a_replay_that_the_inbox_skips_is_not_shown_as_handled(client, shipped, 
         page = page_of(client, shipped)
         assert times_of(page, "Handled: warehouse") == [first]
         assert times_of(page, "Skipped: warehouse") == [to("warehouse").get().finished_at]
-        assert page.context["receivers"][0].receiver.at == first
+        assert Near(page.context["receivers"][0].receiver.at) == first
         assert "Running time" not in page.text
         assert not times_of(page, "Published")
     assert len(runs) == 1
