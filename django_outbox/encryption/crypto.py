@@ -13,7 +13,6 @@ This module does not use Django and performs no I/O.
 
 from __future__ import annotations
 
-import hmac
 import os
 import re
 import struct
@@ -22,6 +21,8 @@ from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.hmac import HMAC
 
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.jwe import decode_bytes, encode_bytes
@@ -287,11 +288,29 @@ def forget_ciphers() -> None:
 # 5869, section 3.3). Nothing that is derived from it is cached, because no copy may outlive an erasure.
 
 
-class SubjectSecret(NamedTuple):
+_SHA256 = SHA256()
+
+
+class SubjectSecret:
     """The decrypted key that protects one person's data, and its id."""
 
-    key_id: str
-    secret: bytes
+    __slots__ = ("_hmac", "header", "key_id", "secret")
+
+    def __init__(self, key_id: str, secret: bytes) -> None:
+        self.key_id = key_id
+        self.secret = secret
+        #: The start of each token that this key encrypts.
+        self.header = f"{SUBJECT_PREFIX}{key_id}."
+        self._hmac: HMAC | None = None
+
+    def column_cipher(self, info: bytes) -> AESGCM:
+        """Return the cipher of one column. Setting up the HMAC is slow, so all columns share it."""
+        __traceback_hide__ = True
+        if self._hmac is None:
+            self._hmac = HMAC(self.secret, _SHA256)
+        derivation = self._hmac.copy()
+        derivation.update(info)
+        return AESGCM(derivation.finalize())
 
     def __repr__(self) -> str:
         return f"<SubjectSecret {self.key_id}>"
@@ -315,17 +334,17 @@ def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
 
 
 def _subject_cipher(
-    secret: bytes, header: str, context: str, tag: str | None, named: str
+    key: SubjectSecret, context: str, tag: str | None, named: str
 ) -> tuple[AESGCM, bytes]:
     __traceback_hide__ = True
     info, before, after = _subject_format(context, tag is not None)
-    data = before + header.encode() + after
+    data = before + key.header.encode() + after
     if named:
-        data = _data_with_named(header, context, tag, named)
+        data = _data_with_named(key.header, context, tag, named)
     elif tag is not None:
         encoded = tag.encode()
         data += struct.pack("<Q", len(encoded)) + encoded
-    return AESGCM(hmac.digest(secret, info, "sha256")), data
+    return key.column_cipher(info), data
 
 
 def seal_for_subject(
@@ -334,24 +353,24 @@ def seal_for_subject(
     """Encrypt a column value with a person's own key, and return the text to store."""
     __traceback_hide__ = True
     nonce = os.urandom(NONCE_BYTES)
-    header = f"{SUBJECT_PREFIX}{key.key_id}."
-    aead, data = _subject_cipher(key.secret, header, context, tag, named)
-    token = header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))
+    aead, data = _subject_cipher(key, context, tag, named)
+    token = key.header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))
     return token + named if tag is None else f"{tag}{BAR}{token}{named}"
 
 
 def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     """Decrypt a column value with a person's own key, or raise ``DecryptionFailed``."""
     __traceback_hide__ = True
-    header = f"{SUBJECT_PREFIX}{key.key_id}."
-    before_token, _, encoded = stored.partition(header)
+    before_token, _, encoded = stored.partition(key.header)
     tag = None
     if before_token:
         if not before_token.endswith(BAR):  # The separator is not part of the authenticated data.
             raise DecryptionFailed(FAILED, kid=key.key_id)
         tag = before_token[:-1]
-    encoded, named = _split_named(encoded)
-    aead, data = _subject_cipher(key.secret, header, context, tag, named)
+    named = ""
+    if BEFORE_NAMED in encoded:
+        encoded, named = _split_named(encoded)
+    aead, data = _subject_cipher(key, context, tag, named)
     try:
         body = decode_bytes(encoded)
         return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)

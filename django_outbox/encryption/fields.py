@@ -70,6 +70,7 @@ from django_outbox.encryption.masking import (
 from django_outbox.encryption.other_packages.event_tables import tracked_field
 from django_outbox.encryption.subjects import Erased, Owned, declaration, is_erased_in_message
 from django_outbox.foundation.libraries.loggers import lasting_logger
+lazy from django_outbox.encryption.erasure.fields import text_to_store
 
 logger = lasting_logger("django_outbox.encryption")
 
@@ -405,8 +406,6 @@ class EncryptedField(models.Field):
         if not is_checked:
             writing.renew_equal(self, value, connection.alias)
         if self.subject is not None:
-            from django_outbox.encryption.erasure.fields import text_to_store
-
             return text_to_store(self, value, owner, connection)
         return self.get_db_prep_value(value, connection)
 
@@ -531,11 +530,20 @@ class EncryptedField(models.Field):
         if value is None:
             return None
         __traceback_hide__ = True
-        if type(value) is not str:
-            value = column_text(value)
         wrapped = None
-        if self.subject is not None:
-            value, wrapped = persons.split_selected(value)
+        if type(value) is persons.Selected:
+            value, wrapped, key = value.stored, value.wrapped, value.key
+            if key is not None:
+                try:
+                    plaintext = crypto.open_for_subject(value, key, self.seal_context)
+                except DecryptionFailed:
+                    pass  # decrypt() also tries the context of a history table's original.
+                else:
+                    return self._decrypted(plaintext, value, connection)
+        elif self.subject is not None:
+            value, wrapped = persons.split_selected(column_text(value))
+        elif type(value) is not str:
+            value = column_text(value)
         if carries_stored():
             return self._without_decrypting(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
@@ -553,6 +561,10 @@ class EncryptedField(models.Field):
             raise  # The persons' keys cannot be used, which is not the fault of this row.
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
+        return self._decrypted(plaintext, value, connection)
+
+    def _decrypted(self, plaintext: bytes, raw: str, connection: Any) -> Any:
+        __traceback_hide__ = True
         try:
             decrypted = self.from_plaintext(plaintext)
             if decrypted == MASK or overwrites.has_mask(decrypted):
@@ -560,7 +572,7 @@ class EncryptedField(models.Field):
             return decrypted
         except ValueError:
             reason = f"the value was decrypted, but is not valid for {type(self).__name__}."
-            return self._unreadable(value, DecryptionFailed(reason), connection)
+            return self._unreadable(raw, DecryptionFailed(reason), connection)
 
     def _without_decrypting(self, raw: str) -> Any:
         """Return the stored text without decrypting it, wrapped in a ``StoredValue``.
@@ -620,9 +632,9 @@ class EncryptedField(models.Field):
         # A subquery passes the stored text on, and the outermost query adds the key.
         if self.subject is None or compiler.query.subquery or carries_stored():
             return sql, params
-        from django_outbox.encryption.erasure.fields import select_with_key
+        from django_outbox.encryption.erasure.reading import select_with_key
 
-        return select_with_key(compiler.connection, sql, params)
+        return select_with_key(self, compiler, sql, params)
 
     def get_lookup(self, lookup_name: str) -> Any:
         """Return the lookup class, or raise ``FieldError`` if encrypted values do not

@@ -178,7 +178,7 @@ def needs_key(value: Any) -> bool:
 
     None, ciphertext, ``Erased`` and query expressions are not.
     """
-    return not (
+    return type(value) is str or not (
         value is None
         or isinstance(value, StoredValue | Erased)
         or hasattr(value, "resolve_expression")

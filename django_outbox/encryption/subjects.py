@@ -95,6 +95,8 @@ def valid_kind(kind: object) -> str:
 
 
 def _id_text(kind: str, given: object) -> str:
+    if type(given) is UUID:
+        return str(given)
     text = str(given) if isinstance(given, str | int | UUID) and type(given) is not bool else ""
     if not (0 < len(text) <= LONGEST_ID and text.isprintable() and text == text.strip()):
         raise InvalidSubject(
@@ -143,6 +145,12 @@ class TopicSubject:
 #: The ``subject`` option of each event type that has one, by (topic, version). ``@event_type``
 #: fills it in.
 topic_subjects: dict[tuple[str, int], TopicSubject] = {}
+
+
+def has_persons_keys(topic: str) -> bool:
+    """Return whether the topic's latest version is encrypted with the keys of persons."""
+    versions = {version: each for (name, version), each in topic_subjects.items() if name == topic}
+    return bool(versions) and versions[max(versions)].has_own_key
 
 
 def subject_column(field: Any) -> Any:
@@ -283,7 +291,7 @@ for _name in _USES.split():
 
 def is_erased_in_message(value: object) -> bool:
     """Return whether the value is a marker from a payload, which must not replace a living value."""
-    return isinstance(value, Erased) and value.is_from_message
+    return type(value) is not str and isinstance(value, Erased) and value.is_from_message
 
 
 @contextmanager

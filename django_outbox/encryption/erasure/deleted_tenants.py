@@ -19,9 +19,9 @@ from django_outbox.encryption.erasure import journal
 from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.columns import may_be_of_other_tenant
 from django_outbox.encryption.erasure.erasing import clean, destroy, never_reached, record_on_commit
-from django_outbox.encryption.erasure.fields import rows_with_keys
 from django_outbox.encryption.erasure.keys import RETIRED, has_keys, keys_alias
 from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.erasure.reading import rows_with_keys
 from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.exceptions import DecryptionFailed, ErasureRefused, KeyDestroyed
 from django_outbox.encryption.fields import encrypted_fields

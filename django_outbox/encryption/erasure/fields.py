@@ -1,8 +1,7 @@
-"""Supply the person's key when a field with the ``subject`` option is saved or loaded.
+"""Supply the person's key when a field with the ``subject`` option is saved.
 
-Django passes a value to a field without its row. For writing, the value is therefore wrapped in
-``Owned`` together with its instance. For reading, the query appends the person's encrypted key to
-the stored text, so that both come from one statement and one snapshot.
+Django passes a value to a field without its row. The value is therefore wrapped in ``Owned``
+together with its instance. The module ``reading`` supplies the key when a value is loaded.
 """
 
 from __future__ import annotations
@@ -14,21 +13,19 @@ from typing import Any
 
 from django.core.exceptions import ValidationError
 from django.db import router, transaction
-from django.db.models import CharField, Func, Model, QuerySet, Value
-from django.db.models.lookups import In
+from django.db.models import Model, QuerySet, Value
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import compat, crypto, erased
 from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.conf import keyring, writes_plaintext
 from django_outbox.encryption.crypto import SubjectSecret
-from django_outbox.encryption.databases import can_cut_text, concat, text_after
 from django_outbox.encryption.erasure import keys as subject_keys
-from django_outbox.encryption.erasure import owners
+from django_outbox.encryption.erasure import owners, reading
 from django_outbox.encryption.erasure.restored_keys import migrate, refuse_restored
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
-from django_outbox.encryption.keys.persons import KEY_SEPARATOR, active_tenant
+from django_outbox.encryption.keys.persons import active_tenant
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue, needs_key, set_to
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects import (
@@ -57,11 +54,6 @@ def subject_named(field: Any, identifier: Any) -> Subject | None:
         raise
 
 
-def subject_of(field: Any, instance: Model) -> Subject | None:
-    """Return the person who owns this field's value in the instance, or None if no id is set."""
-    return subject_named(field, getattr(instance, subject_column(field).attname))
-
-
 def is_empty(value: Any) -> bool:
     """Return whether the value is empty text or empty bytes, which say nothing about a person."""
     return isinstance(value, str | bytes) and not value
@@ -77,7 +69,19 @@ class _Write:
         self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool, upsert: bool = False
     ) -> None:
         self.fields, self.instances, self.raw, self.upsert = fields, instances, raw, upsert
-        self._secrets: dict[tuple[str, str, Subject], SubjectSecret | None] = {}
+        self._secrets: dict[tuple[str, str, str, str], SubjectSecret | None] = {}
+        self._verified: set[str] = set()
+        #: For each instance and ``subject`` option, the id that was last seen, and its person.
+        self._persons: dict[tuple[int, tuple[str, str]], tuple[Any, Subject | None]] = {}
+
+    def subject(self, field: Any, instance: Model) -> Subject | None:
+        """Return the person who owns this field's value in the instance, or None if no id is set."""
+        identifier = getattr(instance, subject_column(field).attname)
+        place = (id(instance), field.subject)
+        known = self._persons.get(place)
+        if known is None or known[0] is not identifier:
+            known = self._persons[place] = (identifier, subject_named(field, identifier))
+        return known[1]
 
     def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
         """Return the person's key, or None if they are erased. A missing key is created.
@@ -86,22 +90,32 @@ class _Write:
         """
         __traceback_hide__ = True
         tenant = active_tenant()
-        if (using, tenant, subject) not in self._secrets:
+        place = (using, tenant, subject.kind, subject.id)
+        if place not in self._secrets:
             wanted = {subject, *(() if self._secrets else self._subjects())}
             for each, secret in subject_keys.secrets_for_writing(wanted, using).items():
-                self._secrets[using, tenant, each] = secret
-        return self._secrets[using, tenant, subject]
+                self._secrets[using, tenant, each.kind, each.id] = secret
+        key = self._secrets[place]
+        if key is not None and key.key_id not in self._verified:
+            refuse_restored(key.key_id)
+            self._verified.add(key.key_id)
+        return key
 
     def _subjects(self) -> Iterator[Subject]:
         for instance in self.instances:
-            for field in self.fields:
-                if needs_key(vars(instance).get(field.attname)) and (
-                    subject := subject_of(field, instance)
-                ):
+            values = vars(instance)
+            # One field stands for all that have the same subject option.
+            filled = {it.subject: it for it in self.fields if needs_key(values.get(it.attname))}
+            for field in filled.values():
+                if subject := self.subject(field, instance):
                     yield subject
 
 
 _write: ContextVar[_Write | None] = ContextVar("django_outbox_encryption_write", default=None)
+
+
+def _current_write() -> _Write:
+    return _write.get() or _Write((), (), raw=False)
 
 
 def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) -> Any:
@@ -115,7 +129,7 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
     __traceback_hide__ = True
     owner = owner or _raw_owner(field, value)
     using = connection.alias
-    subject = None if owner is None else subject_of(field, owner)
+    subject = None if owner is None else _current_write().subject(field, owner)
     if type(value) is StoredValue and not crypto.is_per_subject(value.raw):
         # A fixture from before the subject was declared must not bring an erased person back.
         if field.is_clear(value.raw, using):
@@ -194,10 +208,7 @@ def _secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | Non
             " django_outbox.encryption a shared app only.",
             place=label_of(field),
         )
-    key = (_write.get() or _Write((), (), raw=False)).secret(subject, using)
-    if key is not None:
-        refuse_restored(key.key_id)
-    return key
+    return _current_write().secret(subject, using)
 
 
 def _raw_owner(field: Any, value: Any) -> Model | None:
@@ -239,6 +250,7 @@ def install() -> None:
     move a row to an erased person, and makes the admin show erased values.
     """
     erased.install()
+    reading.install()
     compat.when_imported(
         "django.db.migrations.executor",
         lambda found: compat.wrap(found.MigrationExecutor, "migrate", migrate),
@@ -357,44 +369,6 @@ def _bulk_update(
                     vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
         with set_to(_write, _Write(owned, objs, raw=False)):
             return original(queryset, copies, fields, *args, **kwargs)
-
-
-# Reading.
-
-
-def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[str, Any]:
-    """Extend a column's SQL so that it returns the stored value and the person's encrypted key.
-
-    The two are joined into one string, which ``split_selected()`` splits again.
-    """
-    if not can_cut_text(connection):
-        return sql, params
-    key_id = _key_id_sql(connection, sql)
-    table = connection.ops.quote_name(SubjectKey._meta.db_table)
-    row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
-    wrapped = concat(connection, f"'{KEY_SEPARATOR}'", "outbox_key.wrapped")
-    both = concat(connection, sql, f"COALESCE((SELECT {wrapped} {row}), '')")
-    return both, (*params, *params, *params)
-
-
-class _KeyId(Func):
-    """The id of the person's key in a stored value. For any other value, it is no key's id."""
-
-    output_field = CharField()
-
-    def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
-        sql, params = compiler.compile(self.source_expressions[0])
-        return _key_id_sql(connection, sql), (*params, *params)
-
-
-def _key_id_sql(connection: Any, value: str) -> str:
-    return text_after(connection, value, crypto.SUBJECT_PREFIX, crypto.KEY_ID_LENGTH)
-
-
-def rows_with_keys(field: Any, keys: QuerySet[SubjectKey]) -> QuerySet[Any]:
-    """Return the rows whose value in this field is encrypted with one of these persons' keys."""
-    uses_key = In(_KeyId(stored_text(field)), keys.values("pk"))
-    return all_rows(field.model, keys.db).filter(uses_key)
 
 
 def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:

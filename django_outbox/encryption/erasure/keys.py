@@ -92,7 +92,7 @@ def new_row(subject: Subject, generation: int = 0) -> SubjectKey:
     """
     tenant = active_tenant()
     return SubjectKey(
-        id=os.urandom(crypto.KEY_ID_LENGTH // 2).hex(),
+        id=_new_id(),
         subject=str(subject),
         tenant=tenant,
         digest=subject.digest(tenant),
@@ -191,11 +191,44 @@ def secrets_for_writing(
     """
     __traceback_hide__ = True
     refuse_database(using)
-    rows = current_rows(subjects, using)
-    if missing := [subject for subject in subjects if subject not in rows]:
-        refuse_lost(missing)
-        rows |= insert_or_read([with_new_key(new_row(each), using) for each in missing], using)
-    return {subject: secret_of(row) if row.wrapped else None for subject, row in rows.items()}
+    tenant = active_tenant()
+    persons = {subject.digest(tenant): subject for subject in subjects}
+    found = {digest: _secret_in(row) for digest, row in newest_rows(persons, using).items()}
+    if missing := {digest: each for digest, each in persons.items() if digest not in found}:
+        refuse_lost(missing.values())
+        found |= _create_secrets(missing, using)
+    return {persons[digest]: secret for digest, secret in found.items()}
+
+
+def _secret_in(row: SubjectKey) -> SubjectSecret | None:
+    __traceback_hide__ = True
+    return secret_of(row) if row.wrapped else None
+
+
+def _create_secrets(persons: dict[str, Subject], using: str) -> dict[str, SubjectSecret | None]:
+    """Store a first key for each person, and return the keys that they then have, by digest."""
+    __traceback_hide__ = True
+    key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
+    tenant = active_tenant()
+    rows = []
+    secrets: dict[str, SubjectSecret | None] = {}
+    # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
+    for digest in sorted(persons):
+        row = SubjectKey(_new_id(), str(persons[digest]), tenant, digest, 0, "", key.kid, None)
+        secret = secrets[digest] = SubjectSecret(row.id, os.urandom(KEY_BYTES))
+        row.wrapped = wrap(secret.secret, row, key)
+        rows.append(row)
+    insert_missing(rows, key_rows(using).db)
+    for part in in_chunks(rows):
+        # Counting is much faster than reading. A row is missing only if another transaction was first.
+        if key_rows(using).filter(pk__in=[row.id for row in part]).count() < len(part):
+            stored = _read_after_insert(part, using).values()
+            secrets |= {row.digest: _secret_in(row) for row in stored}
+    return secrets
+
+
+def _new_id() -> str:
+    return os.urandom(crypto.KEY_ID_LENGTH // 2).hex()
 
 
 def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:
@@ -206,6 +239,10 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
     # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
     rows = sorted(rows, key=lambda row: row.digest)
     insert_missing(rows, key_rows(using).db)
+    return _read_after_insert(rows, using)
+
+
+def _read_after_insert(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:
     connection = connections[using]
     if not (fresh_read := fresh_read_clause(connection)):
         return current_rows([Subject.of(row.subject) for row in rows], using)

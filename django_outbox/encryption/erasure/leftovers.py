@@ -22,8 +22,9 @@ from django_outbox.encryption.erasure.columns import (
     named_subject,
     subject_fields,
 )
-from django_outbox.encryption.erasure.fields import is_empty, rows_with_keys
+from django_outbox.encryption.erasure.fields import is_empty
 from django_outbox.encryption.erasure.keys import RETIRED, family_of
+from django_outbox.encryption.erasure.reading import rows_with_keys
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import stored_text

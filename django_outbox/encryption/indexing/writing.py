@@ -8,7 +8,7 @@ equal values that are stored with another key or without a tag.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import lru_cache
@@ -40,17 +40,38 @@ from django_outbox.foundation.orm.tables import all_rows
 _HELD = "outbox_held_index_keys"
 #: The compiler of the UPDATE whose values are being encrypted.
 _updating: ContextVar[Any] = ContextVar("django_outbox_updating", default=None)
+#: What the running INSERT has found out about its columns. It holds for all of its rows.
+_findings: ContextVar[dict[Any, Any] | None] = ContextVar("django_outbox_findings", default=None)
 
 
 def tags_for(field: Any, plaintext: bytes, using: str) -> crypto.Tags:
     """Return the tags to store with a plaintext, or raise ``IndexIncomplete`` if this process is behind."""
     __traceback_hide__ = True
-    state = state_of(field, using)
-    indexes = _indexes(state)
+    indexes, key = _once_per_insert(_indexes_and_key, field, using)
     if not indexes:
         return crypto.Tags()
-    tags: crypto.Tags = field.tags_under(_key(state), plaintext, indexes)
+    tags: crypto.Tags = field.tags_under(key, plaintext, indexes)
     return tags
+
+
+def _once_per_insert[Finding](
+    find: Callable[[Any, str], Finding], field: Any, using: str
+) -> Finding:
+    """Call ``find``, unless the running INSERT has done so. For an empty column, it runs queries."""
+    findings = _findings.get()
+    if findings is None:
+        return find(field, using)
+    question = (find, id(field), using)
+    if question not in findings:
+        findings[question] = find(field, using)
+    found: Finding = findings[question]
+    return found
+
+
+def _indexes_and_key(field: Any, using: str) -> tuple[list[Any], Key | None]:
+    state = state_of(field, using)
+    indexes = _indexes(state)
+    return indexes, _key(state) if indexes else None
 
 
 def first_kid(in_use: Iterable[str]) -> str:
@@ -159,7 +180,8 @@ def _execute(original: Any, compiler: Any, *args: Any, **kwargs: Any) -> Any:
     for state in changing:
         _hold(state)
     if is_insert:
-        return original(compiler, *args, **kwargs)
+        with set_to(_findings, {}):
+            return original(compiler, *args, **kwargs)
     for state in states:
         if state.field in kept and _may_differ(state):
             with searched_values():
@@ -224,6 +246,14 @@ def _may_differ(state: State) -> bool:
     return is_stale or len(keyring(INDEX).active) > 1 or any(map(state.may_lack_tags, indexes))
 
 
+def _needs_renewal(field: Any, using: str) -> bool:
+    state = state_of(field, using)
+    is_unused = not state.kids()
+    if is_unused and state.is_historical and not stored_tags.is_migrated(field, using):
+        return False
+    return _may_differ(state)
+
+
 def renew_equal(field: Any, value: Any, using: str) -> None:
     """Give the stored values that equal ``value`` its tag, so that a unique index sees them.
 
@@ -232,11 +262,7 @@ def renew_equal(field: Any, value: Any, using: str) -> None:
     __traceback_hide__ = True
     if not (field.blind_indexes and needs_key(value)):
         return
-    state = state_of(field, using)
-    is_unused = not state.kids()
-    if is_unused and state.is_historical and not stored_tags.is_migrated(field, using):
-        return
-    if not _may_differ(state):
+    if not _once_per_insert(_needs_renewal, field, using):
         return
     stored = stored_text(field)
     tags = tags_for(field, field.plaintext_of(value), using)
@@ -249,7 +275,7 @@ def renew_equal(field: Any, value: Any, using: str) -> None:
             with set_to(untagged.is_for_writing, True):
                 equal = list(rows.values_list("pk", stored, index.name))
         except IndexIncomplete:
-            if state.is_historical:
+            if compat.is_historical(field.model):
                 return  # The migration may be saving every row to index it.
             if _is_unchanged(field, value):
                 continue

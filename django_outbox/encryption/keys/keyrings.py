@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import hmac
 import re
-import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -46,10 +45,11 @@ def pae(*parts: str | bytes) -> bytes:
     The result is the number of parts, followed by the length and bytes of each part. Numbers are
     little-endian 64-bit integers, and text is encoded as UTF-8.
     """
-    encoded = [part.encode() if isinstance(part, str) else part for part in parts]
-    return struct.pack("<Q", len(encoded)) + b"".join(
-        struct.pack("<Q", len(part)) + part for part in encoded
-    )
+    pieces = [len(parts).to_bytes(8, "little")]
+    for part in parts:
+        encoded = part.encode() if isinstance(part, str) else part
+        pieces += (len(encoded).to_bytes(8, "little"), encoded)
+    return b"".join(pieces)
 
 
 def format_pae(*parts: str | bytes) -> bytes:

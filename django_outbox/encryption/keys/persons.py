@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
@@ -169,6 +170,16 @@ def secret_reader(using: str | None = None) -> Callable[[str], bytes] | None:
 
 #: Separates the stored value from the person's encrypted key, which a query appends to it.
 KEY_SEPARATOR = "#ob1#"
+
+
+@dataclass(slots=True, repr=False)
+class Selected:
+    """A stored value from a query's result, with its person's key in encrypted and decrypted form."""
+
+    stored: str
+    wrapped: str
+    #: None if the key is erased or cannot be decrypted.
+    key: SubjectSecret | None
 
 
 def split_selected(selected: str) -> tuple[str, str | None]:

@@ -392,8 +392,11 @@ ENCRYPTION: Final = (
             ),
             "django.db.models.base:Model": "save_base",
             "django.db.models.fields:Field": "_validators",
+            "django.db.models.query": "MAX_GET_RESULTS",
             "django.db.models.query_utils:Q": "check referenced_base_fields",
-            "django.db.models.sql.compiler:SQLCompiler": "pre_sql_setup setup_query",
+            "django.db.models.sql.compiler:SQLCompiler": (
+                "pre_sql_setup setup_query execute_sql apply_converters"
+            ),
             "django.db.models.sql.query:Query": (
                 "names_to_path get_meta get_external_cols resolve_ref set_values"
             ),

@@ -84,12 +84,18 @@ def test_mongodb_is_refused(database, clinic_app, topics):
         ("django.db.models.Model", "save_base", ["self", "raw"]),
         ("django.db.models.Model", "clean_fields", ["self", "exclude"]),
         ("django.db.models.QuerySet", "bulk_create", ["self", "objs", *BULK_CREATE_OPTIONS]),
+        ("django.db.models.sql.compiler.SQLCompiler", "execute_sql", ["self"]),
+        (
+            "django.db.models.sql.compiler.SQLCompiler",
+            "apply_converters",
+            ["self", "rows", "converters"],
+        ),
         ("django.contrib.admin.helpers", "lookup_field", ["name", "obj"]),
         ("django.contrib.admin.templatetags.admin_list", "lookup_field", ["name", "obj"]),
     ],
 )
 def test_the_extended_functions_of_django_have_not_changed(path, name, parameters):
-    owner, message = resolve_name(path), f"{path}.{name} has changed. Adapt erasure/fields.py."
+    owner, message = resolve_name(path), f"{path}.{name} has changed. Adapt its patch in erasure/."
     assert (owner, name) in compat.wrapped, message
     assert list(signature(getattr(owner, name)).parameters)[: len(parameters)] == parameters, (
         message

@@ -58,7 +58,9 @@ def test_the_exceptions_of_erasure_can_be_imported_from_the_package():
 def test_a_payload_field_encrypted_for_a_subject_matches_its_vector():
     content_key = bytes.fromhex(MEMBER["content_key_hex"])
     with patch("os.urandom", side_effect=[content_key, NONCE]):
-        token = jwe.seal_member_for_subject(MEMBER["plaintext"], **KEY._asdict(), **PLACE)
+        token = jwe.seal_member_for_subject(
+            MEMBER["plaintext"], key_id=KEY.key_id, secret=KEY.secret, **PLACE
+        )
     assert token == MEMBER["token"]
     assert token.startswith(jwe.member_prefix(KEY.key_id))
     secrets = {KEY.key_id: KEY.secret}.get
