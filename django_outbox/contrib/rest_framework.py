@@ -9,7 +9,7 @@ from django.db.models import Q, QuerySet
 from rest_framework.exceptions import ValidationError
 from rest_framework.filters import SearchFilter
 
-from django_outbox.encryption.search_box import encrypted_matches
+from django_outbox.encryption.search_box import AnsweredByIndex, encrypted_matches
 
 __all__ = ["EncryptedSearchFilter"]
 
@@ -19,7 +19,8 @@ class EncryptedSearchFilter(SearchFilter):  # type: ignore[misc]  # the framewor
 
     The two attributes mean the same as in ``BlindSearchMixin``. List this backend after the other
     filters, so that it decrypts fewer rows. A refused search is answered with the status 400 and the
-    code ``search_refused``.
+    code ``search_refused``. If a blind index has a match and the other fields were not decrypted, the
+    response has the header ``X-Search-Incomplete: true``.
     """
 
     def filter_queryset(self, request: Any, queryset: QuerySet[Any], view: Any) -> Any:
@@ -40,8 +41,10 @@ class EncryptedSearchFilter(SearchFilter):  # type: ignore[misc]  # the framewor
         rows, refusals = encrypted_matches(
             queryset, text, blind, decrypted, plain_search if plain else None
         )
-        if refusals:
-            raise ValidationError({self.search_param: [refusals[0].advice]}, "search_refused")
+        for refusal in refusals:
+            if not isinstance(refusal, AnsweredByIndex):
+                raise ValidationError({self.search_param: [refusal.advice]}, "search_refused")
+            getattr(view, "headers", {})["X-Search-Incomplete"] = "true"
         if self.must_call_distinct(queryset, blind):
             rows = queryset.filter(pk__in=rows.values("pk"))
         return found | rows if plain else rows

@@ -110,16 +110,27 @@ class BlindSearchMixin:
 
 def _report(request: Any, refusals: list[SearchRefused]) -> None:
     """Tell the user which fields were not searched."""
+    from django_outbox.encryption.search_box import AnsweredByIndex
+
     if hasattr(request, "outbox_refusals"):  # Django's autocomplete view lists them as notices.
         request.outbox_refusals.extend(refusals)
         return
-    if refusals and getattr(request.resolver_match, "url_name", None) == "autocomplete":
-        raise BadRequest(str(refusals[0]))  # A project's own view would not show a warning.
+    if (
+        refusals
+        and getattr(getattr(request, "resolver_match", None), "url_name", None) == "autocomplete"
+    ):
+        for each in refusals:
+            if not isinstance(each, AnsweredByIndex):
+                raise BadRequest(str(each))  # A project's own view would not show a warning.
+        return
     # Facet counts repeat the search without one filter, after the page has shown its messages.
     if request is not None and not getattr(request, "outbox_has_searched", False):
         request.outbox_has_searched = True
         for each in refusals:
-            messages.warning(request, _("The results are incomplete. Not searched: %s") % each)
+            if isinstance(each, AnsweredByIndex):
+                messages.info(request, each.advice, fail_silently=True)
+            else:
+                messages.warning(request, _("The results are incomplete. Not searched: %s") % each)
 
 
 if apps.is_installed("django_outbox.encryption"):

@@ -32,6 +32,10 @@ _BATCH = 2000
 _Row = tuple[Any, str, str, str]
 
 
+class TooManyRows(SearchRefused):
+    """More rows would have to be decrypted than the limit allows. A filter may help."""
+
+
 class TooManyMatches(SearchRefused):
     """More rows match than the limit allows. A longer text may succeed."""
 
@@ -208,7 +212,7 @@ def _too_many_rows(limit: int, place: str) -> SearchRefused:
         " Apply a filter first."
     ) % {"limit": f"{limit:,}"}
     hint = 'Developers can use a blind index, or raise OUTBOX_ENCRYPTION["SEARCH_MAX_ROWS"].'
-    return SearchRefused(f"{advice} {hint}", advice=advice, place=place)
+    return TooManyRows(f"{advice} {hint}", advice=advice, place=place)
 
 
 def _too_many_matches(limit: int, place: str) -> SearchRefused:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from operator import and_, or_
-from typing import Any
+from typing import Any, Final
 
 from django.db import connections
 from django.db.models import Model, Q, QuerySet
@@ -14,18 +14,26 @@ from django.db.models.constants import LOOKUP_SEP
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import shared_tags, untagged
+from django_outbox.encryption.conf import encryption_settings
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at
 from django_outbox.encryption.indexing.state import state_of
-from django_outbox.encryption.search import search_beside
+from django_outbox.encryption.search import TooManyRows, search_beside
 from django_outbox.encryption.spelling import trim, words_of
 from django_outbox.foundation.orm.databases import uses_sql
+
+#: The most rows that are still decrypted after a blind index has found an identifier.
+_FEW_ROWS: Final = 1000
+
+
+class AnsweredByIndex(SearchRefused):
+    """A blind index has found the text, and there are too many rows to decrypt other fields too."""
 
 
 def encrypted_matches(
     queryset: QuerySet[Any],
     text: str,
-    blind: Iterable[str],
+    blind: Sequence[str],
     decrypted: Sequence[str],
     plain_search: Callable[[str], QuerySet[Any]] | None,
 ) -> tuple[QuerySet[Any], list[SearchRefused]]:
@@ -33,18 +41,24 @@ def encrypted_matches(
 
     A row matches if a blind index matches the whole text, or if each word matches some field.
     ``plain_search`` returns the rows whose unencrypted fields match one word. The caller adds the
-    rows that match in those fields alone.
+    rows that match in those fields alone. ``AnsweredByIndex`` is only a notice for the user.
     """
     __traceback_hide__ = True
     words, refusals = words_of(text), []
     indexed = dict.fromkeys([text, trim(text), *words], Q())
+    whole_texts = {text, trim(text), *(words if len(words) == 1 else ())}
+    in_index, is_identifier = Q(), Q()
     for path in blind:
         try:
-            indexed = {
-                term: q | blind_condition(queryset, path, term) for term, q in indexed.items()
-            }
+            of_path = {term: blind_condition(queryset, path, term) for term in indexed}
         except SearchRefused as error:
             refusals.append(error)
+            continue
+        indexed = {term: q | of_path[term] for term, q in indexed.items()}
+        for term in whole_texts:
+            in_index |= of_path[term]
+            if _may_identify(index_at(queryset.model, path), term):
+                is_identifier |= of_path[term]
 
     def word_search(word: str) -> QuerySet[Any]:
         __traceback_hide__ = True
@@ -63,11 +77,41 @@ def encrypted_matches(
         else:  # Subqueries are slow on MongoDB.
             found.append(reduce(and_, map(word_search, words)))
     if decrypted:
+        is_identified = _has_match(queryset, is_identifier)
+        limit = min(_FEW_ROWS, encryption_settings().search_max_rows) if is_identified else None
         try:
-            found.append(search_beside(queryset, decrypted, text, word_search))
+            found.append(search_beside(queryset, decrypted, text, word_search, max_rows=limit))
+        except TooManyRows as error:
+            is_answered = is_identified or _has_match(queryset, in_index)
+            refusals.append(
+                _answered_by_index(queryset, decrypted, error) if is_answered else error
+            )
         except SearchRefused as error:
             refusals.append(error)
     return reduce(or_, found, queryset.none()), refusals
+
+
+def _may_identify(index: Any, term: str) -> bool:
+    """Return whether a match would be a whole number or address, and not a word that a name may contain."""
+    __traceback_hide__ = True
+    is_whole = index is not None and index.part.kind == "whole"
+    return is_whole and ("@" in term or any(map(str.isdigit, term)))
+
+
+def _has_match(queryset: QuerySet[Any], condition: Q) -> bool:
+    __traceback_hide__ = True
+    return bool(condition) and queryset.filter(condition).exists()
+
+
+def _answered_by_index(
+    queryset: QuerySet[Any], decrypted: Sequence[str], error: TooManyRows
+) -> AnsweredByIndex:
+    names = (str(encrypted_field_at(queryset.model, path).verbose_name) for path in decrypted)
+    advice = _(
+        "The search has an exact match, so it skipped these fields: %(fields)s. To search them too,"
+        " apply a filter."
+    ) % {"fields": ", ".join(names)}
+    return AnsweredByIndex(advice, advice=advice, place=error.place)
 
 
 def index_at(model: type[Model], path: str) -> Any:

@@ -26,6 +26,7 @@ from django_outbox.encryption import (
     checks,
     conf,
     search,
+    search_box,
     search_encrypted,
     stored_values,
     untagged,
@@ -34,7 +35,7 @@ from django_outbox.encryption.admin import BlindSearchMixin
 from tests.encryptionapp.models import Customer, Everything, Order
 from tests.integration.encryption.conftest import put_stored
 from tests.integration.encryption.members import Member, members, without_named_indexes
-from tests.support.databases import on_every_database_and_mongodb
+from tests.support.databases import on_every_database, on_every_database_and_mongodb
 
 pytestmark = pytest.mark.slow
 
@@ -401,6 +402,41 @@ def test_the_api_answers_a_refused_search_with_advice(client, rings):
     [error] = response.data["search"]
     assert (response.status_code, error.code) == (400, "search_refused")
     assert "OUTBOX" not in error
+
+
+@on_every_database
+def test_an_identifier_is_found_without_decrypting_a_large_table(client, monkeypatch):
+    Member.objects.create(city="Rome", name="Heir of 5550000, 1815")
+    assert listed(client, "5550000") == ({"Paris", "Rome"}, [])
+    assert "X-Search-Incomplete" not in api("5550000").headers
+    monkeypatch.setattr(search_box, "_FEW_ROWS", 3)
+    for text in ("5550000", '"555 0000"'):
+        cities, [notice] = listed(client, text)
+        assert cities == {"Paris"}
+        assert "skipped these fields: name" in notice
+    response = api("5550000")
+    assert response.data == [{"city": "Paris"}]
+    assert response.headers["X-Search-Incomplete"] == "true"
+    # Neither a part of a value nor a value that the filters exclude ends the search.
+    assert listed(client, "1815") == ({"London", "Rome"}, [])
+    assert listed(client, "5550000", city="Rome") == ({"Rome"}, [])
+
+
+def test_a_name_in_a_blind_index_is_still_searched_in_the_other_fields(client, monkeypatch):
+    monkeypatch.setattr(search_box, "_FEW_ROWS", 1)
+    Customer.objects.create(name="a", surname="Smith")
+    Customer.objects.create(name="b", surname="Jones", notes="Married to Smith")
+    assert suggested(client, "Smith") == ["Smith", "Jones"]
+
+
+def test_above_the_limit_the_api_answers_only_if_a_blind_index_matches(client, rings):
+    rings(SEARCH_MAX_ROWS=2)
+    for text in ("1-6789", "6789"):
+        response = api(text)
+        assert response.data == [{"city": "London"}]
+        assert response.headers["X-Search-Incomplete"] == "true"
+    assert api("7770000").status_code == 400
+    assert api("lovelace").status_code == 400
 
 
 def test_the_api_needs_no_search_fields(client):
