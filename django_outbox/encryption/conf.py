@@ -49,7 +49,11 @@ DEFAULT, INDEX = "default", "index"
 SUBJECTS = "subjects"
 RINGS = (DEFAULT, INDEX, SUBJECTS)
 #: The environment variables that ``KEYRINGS_FROM_ENV`` reads, by keyring.
-VARIABLES = {DEFAULT: "OUTBOX_KEYRING", INDEX: "OUTBOX_INDEX_KEYRING"}
+VARIABLES = {
+    DEFAULT: "OUTBOX_KEYRING",
+    INDEX: "OUTBOX_INDEX_KEYRING",
+    SUBJECTS: "OUTBOX_SUBJECTS_KEYRING",
+}
 _KEYS = (
     "KEYRINGS",
     "KEYRINGS_FROM_ENV",
@@ -163,8 +167,11 @@ def keyring_if_configured() -> Keyring | None:
 
 def is_index_left_out() -> bool:
     """Return whether only ``KEYRINGS_FROM_ENV`` implies the keyring ``index``, and its variable is missing."""
-    is_set = bool(os.environ.get(VARIABLES[INDEX], "").strip())
-    return encryption_settings().is_index_implied and not is_set
+    return encryption_settings().is_index_implied and not _has_variable(INDEX)
+
+
+def _has_variable(ring: str) -> bool:
+    return bool(os.environ.get(VARIABLES[ring], "").strip())
 
 
 def require_index() -> None:
@@ -266,8 +273,8 @@ def _provider(name: str) -> KeyProvider:
     provider = encryption_settings().providers.get(name)
     if provider is None:
         raise KeyringError(
-            f'is not configured. Set OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"]; make a key with:'
-            " manage.py outbox_keys generate",
+            f'is not configured. Set OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"], or the variable'
+            f" {VARIABLES.get(name)} with KEYRINGS_FROM_ENV; make a key with: manage.py outbox_keys generate",
             cause="empty",
             place=name,
         )
@@ -432,15 +439,19 @@ def _from_environment(
     """Return the key providers that ``KEYRINGS_FROM_ENV`` stands for, by keyring name.
 
     A keyring gets its provider even if its variable is missing, because a project without a keyring
-    stores the arguments of tasks in plaintext.
+    stores the arguments of tasks in plaintext. For ``subjects``, that holds only if the project can
+    erase persons, because the keyring turns on queries that others do not need.
     """
     is_on = settings.get("KEYRINGS_FROM_ENV", False)
     if not isinstance(is_on, bool):
         problem = 'OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"] must be True or False.'
-        problems.append((problem, f"True reads the variables {' and '.join(VARIABLES.values())}."))
+        problems.append((problem, f"True reads the variables {', '.join(VARIABLES.values())}."))
     if not is_on:
         return {}
-    return {name: EnvironmentKeys(variable) for name, variable in VARIABLES.items()}
+    names = [DEFAULT, INDEX]
+    if settings.get("ERASURE_JOURNAL") or _has_variable(SUBJECTS):
+        names.append(SUBJECTS)
+    return {name: EnvironmentKeys(VARIABLES[name]) for name in names}
 
 
 def _providers(

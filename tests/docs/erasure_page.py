@@ -19,7 +19,8 @@ Customer.objects.create(uid="{UID}", email="bob@example.com")
 
 
 def write_examples(project, more_settings=""):
-    project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
-    project.write("settings.py", SETTINGS + EXAMPLES["settings.py"] + more_settings)
+    project.env |= {"OUTBOX_SUBJECTS_KEYRING": entry("s1"), "ERASURE_JOURNAL": "journal"}
+    from_env = 'OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"] = True\n'
+    project.write("settings.py", SETTINGS + from_env + EXAMPLES["settings.py"] + more_settings)
     for name in ("crm/models.py", "crm/events.py"):
         project.write(name, EXAMPLES[name])

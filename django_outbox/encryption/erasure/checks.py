@@ -40,8 +40,12 @@ def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
     if conf.settings_problems() or not declared_kinds():
         return found
     if not conf.has_subjects_keyring():
-        text = 'OUTBOX_ENCRYPTION["KEYRINGS"]["subjects"] is not set, but a subject is declared.'
-        hint = "Generate a key with: manage.py outbox_keys generate --ring subjects"
+        text = 'The keyring "subjects" is not set, but a subject is declared.'
+        hint = (
+            "Generate a key with: manage.py outbox_keys generate --ring subjects. Put it into the"
+            f' variable {conf.VARIABLES[conf.SUBJECTS]}, and set OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"]'
+            " to True."
+        )
         found.append(finding("W084", text, hint))
     if conf.encryption_settings().erasure_journal is None:
         text = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] is not set, so nobody can be erased.'

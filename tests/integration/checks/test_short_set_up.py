@@ -297,6 +297,23 @@ def test_the_index_variable_is_required_only_with_an_index(tmp_path, declaration
     assert "OUTBOX_INDEX_KEYRING is empty" in with_index.splitlines()[-1]
 
 
+def test_the_keyring_subjects_comes_from_its_variable_if_the_project_erases(settings, monkeypatch):
+    monkeypatch.delenv("OUTBOX_SUBJECTS_KEYRING", raising=False)
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}
+    assert not encryption.has_subjects_keyring()
+    # A process that lacks the variable must not act as if nobody could have been erased.
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True, "ERASURE_JOURNAL": "default"}
+    assert encryption.has_subjects_keyring()
+    with pytest.raises(KeyringError, match="OUTBOX_SUBJECTS_KEYRING is empty"):
+        encryption.keyring("subjects")
+    monkeypatch.setenv("OUTBOX_SUBJECTS_KEYRING", f"variable:primary:{KEY}")
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True}
+    assert list(encryption.keyring("subjects").keys) == ["variable"]
+    listed = {"subjects": f"listed:primary:{KEY}"}
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS_FROM_ENV": True, "KEYRINGS": listed}
+    assert list(encryption.keyring("subjects").keys) == ["listed"]
+
+
 def test_a_variable_is_read_only_on_request_and_for_an_unlisted_keyring(settings, monkeypatch):
     monkeypatch.setenv("OUTBOX_KEYRING", f"variable:primary:{KEY}")
     settings.OUTBOX_ENCRYPTION = {}
