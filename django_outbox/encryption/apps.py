@@ -76,6 +76,7 @@ class EncryptionConfig(AppConfig):
         pre_save.connect(
             on_use("encryption.erasure.fixtures.merge_key"), sender=self.get_model("SubjectKey")
         )
+        pre_migrate.connect(on_use("encryption.keys.receivers.refuse_unshared_key"), sender=self)
         install_migration_rules()
         pre_migrate.connect(_guard_ciphertext, sender=self)
         pre_migrate.connect(fingerprints.note_plan, sender=self)

@@ -18,6 +18,7 @@ from django.db import close_old_connections
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import dumps
+from django_outbox.encryption.keys import receivers
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
@@ -30,7 +31,7 @@ from django_outbox.encryption.management import (
 )
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.scanning.inventory import not_counted, unseen_places
-from django_outbox.encryption.subjects import topic_subjects
+from django_outbox.encryption.subjects import has_persons_keys
 from django_outbox.foundation.libraries.commands import StrictCommand, SubcommandParser
 
 _COST_OF_DESTROYING = (
@@ -106,8 +107,26 @@ class Command(StrictCommand):
             "--for",
             dest="recipient",
             default="",
-            help="the service that receives the key; status then shows which keys that service"
+            help="the service that receives the key; migrate then refuses a new primary key that it"
             " lacks",
+        )
+        forget = actions.add_parser(
+            "forget", help="stop expecting that a service is given a topic's new keys"
+        )
+        # With the names that export uses, call_command() would pass these options to export too.
+        forget.add_argument(
+            "--topic",
+            dest="former_topic",
+            metavar="TOPIC",
+            required=True,
+            help="the topic that a service no longer receives",
+        )
+        forget.add_argument(
+            "--for",
+            dest="former_recipient",
+            metavar="RECIPIENT",
+            required=True,
+            help="that service, as it was named in export",
         )
         dump = actions.add_parser(
             "dump", help="write the persons' wrapped keys of all databases and tenants as fixtures"
@@ -159,6 +178,8 @@ class Command(StrictCommand):
                 )
             case "export":
                 self.export(options["topic"], options["kid"], options["recipient"])
+            case "forget":
+                self.forget(options["former_topic"], options["former_recipient"])
             case "dump":
                 self.dump(options["directory"], options["ignore"])
             case "destroy":
@@ -218,8 +239,7 @@ class Command(StrictCommand):
 
         Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys.
         """
-        versions = {v: each for (name, v), each in topic_subjects.items() if name == topic}
-        if versions and versions[max(versions)].has_own_key:
+        if has_persons_keys(topic):
             raise CommandError(
                 f"The personal fields of {topic!r} are encrypted with the keys of persons, which"
                 " cannot be exported, so the topic's key would decrypt nothing. If another service"
@@ -232,6 +252,20 @@ class Command(StrictCommand):
                 ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
             action.count = 1
         self.stdout.write(json.dumps(jwk))
+
+    def forget(self, topic: str, recipient: str) -> None:
+        """Delete the record of the exports to a service, or raise ``CommandError`` if there is none."""
+        with audited("keys.forget", f"topic {topic}, for {recipient}") as action:
+            action.count = receivers.forget(recipient, topic)
+            if not action.count:
+                raise CommandError(
+                    f"No key of {topic!r} was exported for {recipient!r}. To list the exports, run:"
+                    " manage.py outbox_keys status"
+                )
+        self.stdout.write(
+            f"{recipient!r} is no longer a receiver of {topic!r}. The keys that it was given still"
+            " decrypt what they have encrypted."
+        )
 
     def status(
         self, *, as_json: bool, ignore: Collection[str] = (), is_detailed: bool = False

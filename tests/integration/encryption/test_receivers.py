@@ -1,0 +1,135 @@
+"""``migrate`` refuses a new primary key that a receiver of exported keys has not been given."""
+
+from __future__ import annotations
+
+import shlex
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import transaction
+from django.db.models.functions import Now
+
+from django_outbox import enqueue
+from django_outbox.encryption import keyring
+from django_outbox.encryption.keys.fingerprints import mark_destroyed, record_after_migrate
+from django_outbox.encryption.keys.receivers import refuse_unshared_key
+from django_outbox.encryption.models import ExportedKey, KeyFingerprint
+from django_outbox.event_types import event_type
+from django_outbox.models import OutboxMessage
+from tests.encryptionapp.models import Customer
+from tests.integration.encryption.conftest import entry
+from tests.support.databases import on_every_database
+from tests.support.registries import forget_event_type
+
+pytestmark = pytest.mark.slow
+
+TOPIC = "parcel.sent"
+PREPARED = [entry("a"), entry("b", "retired")]
+SWAPPED = [entry("a", "retired"), entry("b")]
+
+
+def keys(*words):
+    call_command("outbox_keys", *words, stdout=StringIO())
+
+
+def export(kid, receiver="ledger", topic=TOPIC):
+    keys("export", "--topic", topic, "--kid", kid, "--for", receiver)
+
+
+def migrate():
+    """Run only the parts of ``migrate`` that concern keys, because the whole command is slow."""
+    refuse_unshared_key(using="default")
+    record_after_migrate(using="default")
+
+
+def refused():
+    """Return the words of each command that the refusal suggests."""
+    with pytest.raises(CommandError) as raised:
+        migrate()
+    lines = str(raised.value).splitlines()
+    return [shlex.split(line)[2:] for line in lines if line.startswith("  manage.py")]
+
+
+@pytest.fixture(autouse=True)
+def ledger(database, fresh_rings):
+    KeyFingerprint.objects.all().delete()
+    migrate()
+    export("a")
+
+
+@pytest.fixture
+def declare():
+    schema = {"properties": {"uid": {}, "name": {"type": "string", "x-gdpr-sensitive": True}}}
+    yield lambda **options: event_type(TOPIC, **options)(type("Sent", (), {"schema": schema}))
+    forget_event_type(TOPIC, 1)
+
+
+def test_the_command_stops_before_it_records_the_key(rings):
+    rings(default=SWAPPED)
+    with pytest.raises(CommandError, match=f"export --topic {TOPIC} --kid b --for ledger"):
+        call_command("migrate", verbosity=0)
+    assert not KeyFingerprint.objects.filter(kid="b").exists()
+
+
+@on_every_database
+def test_each_receiver_and_topic_needs_the_key_or_must_be_forgotten(rings):
+    export("a", "old audit")
+    export("a", topic="parcel.lost")
+    rings(default=PREPARED)
+    migrate()
+    export("b", topic="parcel.lost")
+    rings(default=SWAPPED)
+    to_ledger, _to_audit, _forget_ledger, forget_audit = refused()
+    keys(*to_ledger)
+    assert len(refused()) == 2
+    keys(*forget_audit)
+    migrate()
+    assert set(ExportedKey.objects.values_list("recipient", flat=True)) == {"ledger"}
+    with pytest.raises(CommandError, match="old audit"):
+        keys(*forget_audit)
+
+
+def test_a_key_that_replaces_the_old_one_at_once_is_refused(rings):
+    rings(default=[entry("b")])
+    assert len(refused()) == 2
+
+
+def test_a_rotation_and_its_rollback_pass(rings):
+    rings(default=PREPARED)
+    migrate()
+    export("b")
+    rings(default=SWAPPED)
+    migrate()
+    export("b", "newcomer")
+    rings(default=PREPARED)
+    migrate()
+    assert KeyFingerprint.objects.filter(ring="default").count() == 2
+
+
+@pytest.mark.parametrize("use", ["column", "published event"])
+def test_a_key_that_already_encrypts_is_not_new(rings, declare, use):
+    declare()
+    rings(default=SWAPPED)
+    assert refused()
+    if use == "column":
+        Customer.objects.create(name="ada", notes="Calls on Monday")
+    else:
+        with transaction.atomic():
+            enqueue(TOPIC, {"name": "Ada"})
+        OutboxMessage.objects.update(status="published", published_at=Now())
+    migrate()
+
+
+def test_a_receiver_whose_keys_are_all_destroyed_is_not_waited_for(rings):
+    rings(default=SWAPPED)
+    assert refused()
+    mark_destroyed(keyring(), keyring().keys["a"], "default")
+    refuse_unshared_key(using="default")
+
+
+def test_a_topic_whose_key_can_no_longer_be_exported_is_not_waited_for(rings, declare):
+    rings(default=SWAPPED)
+    assert refused()
+    declare(subject=("customer", "/uid"))
+    migrate()
