@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import shlex
 from collections import defaultdict
-from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -36,15 +35,18 @@ def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
         kid = conf.keyring().primary.kid
     except EncryptionError:
         return  # The checks of the keyrings report it.
-    behind = _behind(exports, kid, using)
-    if behind and not _is_in_use(kid):
+    known = known_fingerprints(using)
+    recorded = {each: row for (ring, each), row in known.items() if ring == conf.DEFAULT}
+    behind = _behind(exports, kid, recorded)
+    # A key's fingerprint is recorded before the key encrypts anything.
+    if behind and not (kid in recorded and _may_be_in_use(kid)):
         raise CommandError(_refusal(kid, behind))
 
 
-def _behind(exports: list[ExportedKey], kid: str, using: str) -> list[tuple[str, str]]:
+def _behind(
+    exports: list[ExportedKey], kid: str, recorded: dict[str, KeyFingerprint]
+) -> list[tuple[str, str]]:
     """Return the receiver and the topic of each export that still counts and is older than this key."""
-    known = known_fingerprints(using)
-    recorded = {each: row for (ring, each), row in known.items() if ring == conf.DEFAULT}
     given = defaultdict[tuple[str, str], list[str]](list)
     for export in exports:
         is_destroyed = export.kid in recorded and recorded[export.kid].destroyed_at is not None
@@ -63,16 +65,20 @@ def _is_older(kid: str, other: str, recorded: dict[str, KeyFingerprint]) -> bool
     return kid in recorded and recorded[kid].pk < recorded[other].pk
 
 
-def _is_in_use(kid: str) -> bool:
+def _may_be_in_use(kid: str) -> bool:
     sources = rotation.sources()
     found = survey(sources).found
     # A sample has the newest values, and so it usually saves counting all of them.
     for uses_key in (_sample_uses, _census_uses):
         for source in sources:
             for location in found[source.name]:
-                # A pending migration may add the column.
-                with suppress(DatabaseError, EncryptionError), location.entered():
-                    if uses_key(source, location.alias, kid):
+                try:
+                    with location.entered():
+                        if uses_key(source, location.alias, kid):
+                            return True
+                except DatabaseError, EncryptionError:
+                    # A field's column is yet to be added, but our own tables may await an upgrade.
+                    if not isinstance(source, rotation.FieldSource):
                         return True
     return False
 
