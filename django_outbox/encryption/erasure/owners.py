@@ -192,7 +192,9 @@ def former_subject(field: Any, instance: Model, using: str) -> Subject | None:
 def on_delete_of(field: Any) -> Any:
     """Return the ``on_delete`` that gives a deleted person's rows to a placeholder, or None."""
     column = _original_column(field)
-    on_delete = column.remote_field.on_delete if column.is_relation else None
+    if not column.is_relation:
+        return None
+    on_delete = column.remote_field.on_delete
     # Only the function that SET() returns has deconstruct(). Django 6.1 adds DB_SET_DEFAULT.
     is_default = getattr(on_delete, "__name__", "").endswith("SET_DEFAULT")
     return on_delete if is_default or hasattr(on_delete, "deconstruct") else None

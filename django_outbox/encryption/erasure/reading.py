@@ -163,7 +163,7 @@ def _unwrap_keys(row: list[Any], positions: list[int]) -> bool:
     for position in positions:
         if type(text := row[position]) is not str:
             continue
-        stored, wrapped = split_selected(text)
+        stored, wrapped = split_selected(text) if KEY_SEPARATOR in text else (text, None)
         for key in keys:
             if key.header in stored:
                 break
@@ -196,14 +196,17 @@ def _secret_or_none(wrapped: str) -> crypto.SubjectSecret | None:
 def _append_keys(rows: list[list[Any]], positions: list[int], connection: Any) -> None:
     """Read the keys that are missing, and append them as ``select_with_key()`` would do it."""
     __traceback_hide__ = True
-    lacking = [
-        (row, position, key_id)
-        for row in rows
-        for position in positions
-        if type(text := row[position]) is str
-        and KEY_SEPARATOR not in text
-        and (key_id := crypto.subject_key_id(text))
-    ]
+    lacking = []
+    for row in rows:
+        key_id = None
+        for position in positions:
+            text = row[position]
+            if type(text) is not str or KEY_SEPARATOR in text:
+                continue
+            if key_id and f"{crypto.SUBJECT_PREFIX}{key_id}." in text:
+                continue  # It shares the key of the previous column.
+            if key_id := crypto.subject_key_id(text):
+                lacking.append((row, position, key_id))
     wrapped = _wrapped_by_id({key_id for _row, _position, key_id in lacking}, connection)
     for row, position, key_id in lacking:
         if key_id in wrapped:
