@@ -15,6 +15,7 @@ CHECK_OF_THE_REPORT = re.search(r"```python\n(report = .*?)```", PAGE, re.DOTALL
 
 BARE = f"{SETTINGS}from pathlib import Path\nBASE_DIR, INSTALLED_APPS = Path(), []\n"
 BARE += f"{set_up()}INSTALLED_APPS += ['django_outbox.encryption']\n"
+BARE += "OUTBOX_ENCRYPTION['KEYRINGS_FROM_ENV'] = True\n"
 SITE = """
 import django
 
