@@ -26,6 +26,7 @@ changes a delivery. It keeps these rules:
 - A requeued delivery runs before the later deliveries of its aggregate. While one of those is still
   running, the requeued delivery is blocked and keeps ``may_unblock`` set.
 - The ids are the order. So a replay gives the later deliveries of an aggregate new ids, unless they are running.
+  ``replay_places.py`` keeps it from doing that for each batch.
 
 Finishing a delivery does not update the next one, because it happens in the handler's transaction.
 It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
@@ -43,6 +44,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from heapq import merge
+from itertools import batched, chain, repeat
 from time import sleep
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
@@ -196,6 +198,17 @@ class Place(NamedTuple):
     id: int
 
 
+class Move(NamedTuple):
+    """How the replayed deliveries of one aggregate take the unused ids before its later ones."""
+
+    new_ids: dict[int, int]
+    """The new id for each old one. This includes the waiting deliveries that belong between them."""
+    first_id: int
+    """The new id of the first replayed delivery."""
+    after: list[Place]
+    """The nearest deliveries that are after the unused ids now."""
+
+
 class Moved(NamedTuple):
     """The result of a change that handles a limited number of rows, and skips locked ones."""
 
@@ -310,6 +323,10 @@ WHERE {may_unblock} AND {flagged_from}
 ORDER BY {flagged_order} LIMIT {rows} {skip_locked}
 """
 _RENUMBER: Final = "UPDATE {table} {primary} SET id = CASE id {new_ids} END WHERE id IN ({old_ids})"
+_INSERT_SPARES: Final = (
+    "INSERT INTO {table} (destination_id, message_id, topic, status) VALUES {values}"
+)
+_DELETE_SPARES: Final = "DELETE FROM {table} WHERE {ids}"
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
 _NEW_ROW: Final = f"({'%s, ' * (len(NewDelivery._fields) - 1)}CASE WHEN %s THEN {{now}} END, %s)"
 _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
@@ -458,55 +475,119 @@ class Lifecycle(DeliveryTable):
         destination_id: int,
         replayed: Mapping[int, Sequence[Place]],
         later: Mapping[int, Sequence[Place]],
-    ) -> None:
+        spares: Mapping[int, int],
+    ) -> dict[int, list[list[int]]]:
         """Put the new deliveries of a replay before the later ones, in the transaction that inserted them.
 
         Both mappings have deliveries in the order of their ids, by ordering key. A later delivery that
         is running stays ahead. The others keep their state, and make way as they do for a requeue.
+        ``spares`` says how many ids to leave unused after the replayed ones. Return the ranges of those.
         """
         with self._transaction() as cursor:
-            idle = self._lock_idle([place for places in later.values() for place in places])
-            misplaced: list[int] = []
+            idle = self._lock_among(
+                chain(*later.values()), ~conditions.DONE & (~OPEN | _NOT_RUNNING)
+            )
+            moves: list[Iterable[tuple[int, int | None]]] = []
             firsts: dict[int, tuple[int, int]] = {}
             for key, places in later.items():
                 last_busy = max((place.id for place in places if place.id not in idle), default=0)
                 movable = [place for place in places if place.id > last_busy]
-                misplaced += _after_ascending(place.id for place in merge(movable, replayed[key]))
+                order = [place.id for place in merge(movable, replayed[key])]
+                start, end = _ascending(order), order.index(replayed[key][-1].id) + 1
+                unused = repeat(None, spares.get(key, 0) if end < len(order) else 0)
+                moves.append(
+                    zip(repeat(key), chain(order[start:end], unused, order[max(start, end) :]))
+                )
                 firsts[replayed[key][0].id] = (destination_id, key)
-            for ids in chunks(misplaced):
-                self._renumber(cursor, destination_id, ids)
+            ranges = self._give_new_ids(cursor, destination_id, chain(*moves))
             self._make_way(cursor, firsts)
             promoted, _ = self._promote(cursor, list(firsts.values()))
             if promoted:
                 self.wake(promoted)
+            return ranges
 
-    def _lock_idle(self, places: Sequence[Place]) -> set[int]:
-        """Lock the deliveries, and return the ids of those that are neither running nor done.
+    def move_to_spare_ids(self, destination_id: int, moves: Mapping[int, Move]) -> set[int]:
+        """Do the work of ``move_ahead()`` with ids that it has left unused, and return the keys done.
+
+        ``moves`` is by ordering key. An aggregate is skipped if a worker or a requeue has reached its
+        deliveries after those ids.
+        """
+        with self._transaction() as cursor:
+            is_untouched = Q(lease_token=None) & (OPEN & Q(may_unblock=False) | conditions.DEAD)
+            free = self._lock_among(chain(*(it.after for it in moves.values())), is_untouched)
+            moves = {key: it for key, it in moves.items() if all(at.id in free for at in it.after)}
+            if not moves:
+                return set()
+            pending: set[int] = set()
+            for ids in chunks([place.id for move in moves.values() for place in move.after]):
+                rows = self._rows.filter(self.database.has_pk_in(ids))
+                states: Any = rows.values_list("ordering_key", "status")
+                pending.update(key for key, status in states if status == Status.PENDING)
+            for pairs in chunks([pair for move in moves.values() for pair in move.new_ids.items()]):
+                self._renumber(cursor, dict(pairs))
+            self._make_way(cursor, {moves[key].first_id: (destination_id, key) for key in pending})
+            promoted, _ = self._promote(cursor, [(destination_id, key) for key in moves])
+            if promoted:
+                self.wake(promoted)
+            return set(moves)
+
+    def _lock_among(self, places: Iterable[Place], applies: Q) -> set[int]:
+        """Lock the deliveries, and return the ids of those that match ``applies``.
 
         This waits for other locks, because a delivery that it skipped would run too early.
         """
+        places = list(places)
         # The messages come first, as in cancel(). On MySQL, a new id could otherwise deadlock with it.
         messages = OutboxMessage.objects.using(self.database.alias).select_for_update()
         for chunk in chunks(sorted(place.message_pk for place in places)):
             list(messages.filter(self.database.has_pk_in(chunk)).order_by("id").values_list("id"))
-        is_idle = Case(When(OPEN & ~_NOT_RUNNING | conditions.DONE, then=False), default=True)
-        idle: set[int] = set()
+        matches = Case(When(applies, then=True), default=False)
+        found: set[int] = set()
         for chunk in chunks(sorted(place.id for place in places)):
             rows = self._rows.filter(self.database.has_pk_in(chunk)).select_for_update()
-            idle.update(pk for pk, is_so in rows.order_by("id").values_list("id", is_idle) if is_so)
-        return idle
+            found.update(
+                pk for pk, is_so in rows.order_by("id").values_list("id", matches) if is_so
+            )
+        return found
 
-    def _renumber(self, cursor: CursorWrapper, destination_id: int, ids: Sequence[int]) -> None:
-        """Give the deliveries new ids, which ascend in this order."""
-        # Only an INSERT draws ids on every database. The rows themselves are updated instead of copied,
-        # so that a transaction which waits to cancel one of them still finds it.
-        spares = [Delivery(destination_id=destination_id, message_id=uuid4()) for _ in ids]
-        self._rows.bulk_create(spares)
-        inserted = self._rows.filter(message_id__in=[spare.message_id for spare in spares])
-        new_ids = sorted(inserted.values_list("id", flat=True))
-        self._rows.filter(self.database.has_pk_in(new_ids)).only("id").delete()
-        cases = " ".join(f"WHEN {old} THEN {new}" for old, new in zip(ids, new_ids, strict=True))
-        cursor.execute(self._sql(_RENUMBER, new_ids=cases, old_ids=", ".join(map(str, ids))))
+    def _give_new_ids(
+        self, cursor: CursorWrapper, destination_id: int, moves: Iterable[tuple[int, int | None]]
+    ) -> dict[int, list[list[int]]]:
+        """Give ascending ids to the deliveries in ``moves``, which has pairs of an ordering key and an id.
+
+        In the place of None, an id stays unused. Return the ranges of those, by ordering key.
+        """
+        unused = defaultdict[int, list[list[int]]](list)
+        for chunk in batched(moves, ROWS_PER_STATEMENT, strict=False):
+            new_ids = {}
+            drawn = self._draw_ids(cursor, destination_id, len(chunk))
+            for (key, old), new in zip(chunk, drawn, strict=True):
+                if old is not None:
+                    new_ids[old] = new
+                elif unused[key] and unused[key][-1][1] == new - 1:
+                    unused[key][-1][1] = new
+                else:
+                    unused[key].append([new, new])
+            if new_ids:
+                self._renumber(cursor, new_ids)
+        return unused
+
+    def _draw_ids(self, cursor: CursorWrapper, destination_id: int, number: int) -> list[int]:
+        """Return ids that no delivery has or will get. Only an INSERT draws them on every database."""
+        first = uuid4().int >> 32 << 32
+        message_ids = [UUID(int=first + offset).hex for offset in range(number)]
+        rows = ", ".join(f"({destination_id:d}, '{each}', '', 'done')" for each in message_ids)
+        cursor.execute(self._sql(_INSERT_SPARES, values=rows))
+        inserted = self._rows.filter(message_id__range=(message_ids[0], message_ids[-1]))
+        ids = sorted(inserted.filter(topic="").values_list("id", flat=True))
+        self._on(cursor, _DELETE_SPARES, ids)
+        return ids
+
+    def _renumber(self, cursor: CursorWrapper, new_ids: Mapping[int, int]) -> None:
+        # The rows are updated instead of copied, so that a transaction which waits to cancel one of
+        # them still finds it.
+        cases = " ".join(f"WHEN {old} THEN {new}" for old, new in new_ids.items())
+        cursor.execute(self._sql(_RENUMBER, new_ids=cases, old_ids=", ".join(map(str, new_ids))))
 
     def unblock(self, first_ids: Mapping[int, int]) -> list[int]:
         """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
@@ -1369,13 +1450,9 @@ class Lifecycle(DeliveryTable):
         return Delivery.objects.using(self.database.alias)
 
 
-def _after_ascending(ids: Iterable[int]) -> list[int]:
-    """Return the ids from the first one that is lower than its predecessor."""
-    listed = list(ids)
-    for position in range(1, len(listed)):
-        if listed[position] < listed[position - 1]:
-            return listed[position:]
-    return []
+def _ascending(ids: Sequence[int]) -> int:
+    """Return how many of the first ids are in ascending order."""
+    return next((at for at in range(1, len(ids)) if ids[at] < ids[at - 1]), len(ids))
 
 
 def _blocked_among(rows: Iterable[tuple[int, int, Any, str]]) -> dict[int, tuple[int, int]]:

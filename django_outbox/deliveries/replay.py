@@ -16,6 +16,7 @@ from django_outbox.deliveries.fan_out import fan_out
 from django_outbox.deliveries.lifecycle import LAST_SUCCESS
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import IS_CALL, Stage, in_stage
+from django_outbox.deliveries.replay_places import keep_order
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_TASKS
@@ -77,20 +78,10 @@ def deliver_again(
             new = Delivery.objects.using(using).filter(pk__in=new_ids)
             store.note_successes(new, {key: time for key, time in last_successes.items() if time})
             store.note_requeued(new.filter(_IS_DURABLE))
-            _keep_order(new.exclude(IS_CALL.where), destination_id)
+            keep_order(new.exclude(IS_CALL.where), destination_id)
             return found
 
     return database.retrying(deliver)
-
-
-def _keep_order(new: DeliveryQuerySet, destination_id: int) -> None:
-    # The fan-out has locked the destination, so nobody else adds a delivery before the commit.
-    store = store_for(new.db)
-    ids = list(new.values_list("id", flat=True))
-    if replayed := store.places_of(ids):
-        firsts = {key: places[0].message_pk for key, places in replayed.items()}
-        if later := store.later_than(destination_id, firsts, before=min(ids)):
-            store.move_ahead(destination_id, replayed, later)
 
 
 def _clear(deliveries: DeliveryQuerySet) -> None:

@@ -5,8 +5,9 @@ The subclasses in ``vendors`` supply the pieces of SQL that differ between datab
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -20,7 +21,7 @@ from django_outbox.databases.listening import WorkListener
 from django_outbox.foundation.orm.inserting import on_conflict
 from django_outbox.messages.received import RECEIVED_COLUMNS
 from django_outbox.messages.routing import DURABLE_TASKS
-from django_outbox.models import Delivery, Destination, Pause, Quota
+from django_outbox.models import Delivery, Destination, Pause, Quota, Status
 
 
 class NewDelivery(NamedTuple):
@@ -68,6 +69,27 @@ _FIRST: Final = """(
     WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
     ORDER BY {first_by} LIMIT 1
 )"""
+_HEADS: Final = "SELECT {first_pending}, {first_blocked} FROM {keys}"
+_BLOCKED_BESIDE: Final = """
+SELECT * FROM (
+    SELECT id FROM {table} {order_index}
+    WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND id {side} %s
+    ORDER BY {order} LIMIT %s
+) AS blocked
+"""
+#: The maximum number of SELECT statements in one UNION. SQLite allows 500.
+_UNION_PARTS: Final = 200
+
+
+def union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:
+    """Run the SELECT statements in as few round trips as possible, and return all their rows."""
+    rows: list[Any] = []
+    for start in range(0, len(parts), _UNION_PARTS):
+        chunk = parts[start : start + _UNION_PARTS]
+        params = [value for _, values in chunk for value in values]
+        cursor.execute(" UNION ALL ".join(sql for sql, _ in chunk), params)
+        rows += cursor.fetchall()
+    return rows
 
 
 class DeliveryTable(ABC):
@@ -102,6 +124,28 @@ class DeliveryTable(ABC):
         lease after the transaction began. On SQLite it is always possible.
         """
         return True
+
+    def heads(self, destination_id: int, keys: Collection[int]) -> set[int]:
+        """Return the ids of the pending, the first blocked and all dead deliveries of these ordering keys."""
+        rows = Delivery.objects.using(self.database.alias).filter(destination_id=destination_id)
+        dead = rows.filter(status=Status.DEAD, ordering_key__in=keys).values_list("id", flat=True)
+        with self.database.connection.cursor() as cursor:
+            pairs = [(destination_id, key) for key in keys]
+            cursor.execute(self._sql(_HEADS), [json.dumps(pairs)])
+            return {*(pk for row in cursor.fetchall() for pk in row if pk), *dead}
+
+    def blocked_beside(
+        self, destination_id: int, ids: Mapping[int, int], rows: int, *, below: bool = False
+    ) -> list[int]:
+        """Return the ids of the nearest ``rows`` blocked deliveries above or ``below`` an id.
+
+        ``ids`` has that id for each ordering key.
+        """
+        order = self._words["last_by" if below else "first_by"]
+        sql = self._sql(_BLOCKED_BESIDE, side="<" if below else ">", order=order)
+        queries = [(sql, [destination_id, key, pk, rows]) for key, pk in ids.items()]
+        with self.database.connection.cursor() as cursor:
+            return [pk for (pk,) in union(cursor, queries)]
 
     def _on(
         self,

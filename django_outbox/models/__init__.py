@@ -8,6 +8,7 @@ from django_outbox.models.deliveries import (
     DestinationKind,
     Outage,
     Quota,
+    SpareIds,
 )
 from django_outbox.models.features import DATABASE_FEATURES
 from django_outbox.models.inbox import (
@@ -127,6 +128,7 @@ __all__ = [
     "SentNumber",
     "SentSeries",
     "SharedJob",
+    "SpareIds",
     "StartedAttempt",
     "Status",
     "StoredDeadLetter",

@@ -270,6 +270,33 @@ class Delivery(models.Model):
         return with_reason(self.last_error, self.discard_reason)
 
 
+class SpareIds(models.Model):
+    """Unused delivery ids before the waiting events of one aggregate, for the next batches of a replay."""
+
+    id = models.BigAutoField(primary_key=True)
+    destination = models.ForeignKey(
+        Destination, on_delete=models.CASCADE, db_constraint=False, db_index=False, related_name="+"
+    )
+    ordering_key = models.BigIntegerField()
+    # Ascending pairs of a first and a last id. It is empty if the events have been moved only once.
+    ranges = models.JSONField(default=list)
+    created_at = models.DateTimeField(db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("spare ids")
+        verbose_name_plural = _("spare ids")
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_spareids_once", fields=["destination", "ordering_key"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.destination_id} {self.ordering_key}"
+
+
 class Outage(models.Model):
     """The failures of the service that a consumer or a Django task with ``outage_on`` calls.
 

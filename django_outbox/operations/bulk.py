@@ -23,6 +23,7 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
 from django_outbox.operations.audit_trail import acting_as
+from django_outbox.operations.messages.last_runs import remembering_runs
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
@@ -133,7 +134,7 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
 
 def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> None:
     try:
-        with acting_as(entry):
+        with acting_as(entry), remembering_runs():
             is_complete = entry.outcome == AuditOutcome.UNFINISHED and work(step)
     except _LeaseLostError:
         return

@@ -11,19 +11,19 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from uuid import UUID
 
-from django.db.models import Case, Max, OuterRef, Q, QuerySet, Subquery, When
+from django.db.models import Max, OuterRef, Q, QuerySet
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.rows import chunks
-from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import stored_consumers
 from django_outbox.deliveries.fan_out import ordering_key_of
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import IS_CALL
 from django_outbox.deliveries.replay import deliver_again
+from django_outbox.deliveries.replay_places import keys_with_later
 from django_outbox.deliveries.store import of_message
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.orm.tables import has_table
@@ -44,13 +44,13 @@ from django_outbox.operations.messages.forgotten import (
     gets_deliveries,
     without_bodies,
 )
+from django_outbox.operations.messages.last_runs import last_runs
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import publishers_of
 
 #: PostgreSQL has one index for the aggregates of each of these two groups.
 _IS_PENDING = Q(status="pending", attempts=0) | Q(status="pending", attempts__gt=0)
-_HAS_RUN = conditions.DONE | conditions.STARTED | ~Q(succeeded_at=None)
 
 
 def deliver_ahead(rows: OutboxMessageQuerySet) -> None:
@@ -65,12 +65,14 @@ def deliver_ahead(rows: OutboxMessageQuerySet) -> None:
     aggregates = {message.aggregate_id for message in events.values()}
     pending = OutboxMessage.objects.using(using).exclude(aggregate_id="")
     pending = pending.filter(_IS_PENDING, aggregate_id__in=aggregates).order_by()
-    new = pending.filter(replayed_at=None).values_list("aggregate_type", "aggregate_id")
-    last_new = {(type_, id_): pk for type_, id_, pk in new.annotate(Max("id"))}
-    store = store_for(using)
+    new = pending.filter(replayed_at=None, id__gt=min(events))
+    by_aggregate = new.values_list("aggregate_type", "aggregate_id").annotate(Max("id"))
+    last_new = {(type_, id_): pk for type_, id_, pk in by_aggregate}
     for destination_id, own in sorted(_by_consumer(events, using).items()):
         firsts = {ordering_key_of(own[pk]): pk for pk in sorted(own, reverse=True)}
-        waiting = store.later_than(destination_id, {it: pk for it, pk in firsts.items() if it})
+        waiting = keys_with_later(
+            destination_id, {it: pk for it, pk in firsts.items() if it}, using
+        )
         behind = {
             _aggregate_of(message)
             for pk, message in own.items()
@@ -115,6 +117,11 @@ def _deliver_missing(
 
 def _aggregate_of(message: Message) -> tuple[str, str]:
     return message.aggregate_type, message.aggregate_id
+
+
+def _aggregate_ids(events: Mapping[int, Message]) -> dict[int, str]:
+    """Return the aggregate id for the ordering key of each event."""
+    return {key: it.aggregate_id for it in events.values() if (key := ordering_key_of(it))}
 
 
 def _ordered_events(rows: OutboxMessageQuerySet) -> dict[int, Message]:
@@ -191,8 +198,8 @@ def count_passed(deliveries: QuerySet[Delivery]) -> int:
     number = 0
     for destination_id, rows in by_destination.items():
         for part in chunks(sorted(rows, key=lambda row: row[1])):
-            pks, aggregates, _ = zip(*part, strict=True)
-            last = _last_run(destination_id, set(aggregates), min(pks), deliveries.db)
+            aggregates = {key: aggregate for _, aggregate, key in part}
+            last = last_runs(destination_id, aggregates, min(part)[0], deliveries.db)
             number += sum(pk < last.get(key, 0) for pk, _, key in part)
     return number
 
@@ -212,8 +219,7 @@ def passed_among(
     events = _run_again(rows, consumer, verb, is_forced=forced is not None)
     if not events:
         return set()
-    aggregates = {message.aggregate_id for message in events.values()}
-    last = _last_run(consumer.pk, aggregates, min(events), rows.db)
+    last = last_runs(consumer.pk, _aggregate_ids(events), min(events), rows.db)
     again = set(events)  # Without force, this needs an inbox that has lost the event.
     if forced is not None:
         running = Delivery.objects.running().filter(
@@ -253,8 +259,7 @@ def passed_at_publisher(
     events = _ordered_events(rows.filter(id__in=unsent))
     if not events:
         return set()
-    aggregates = {message.aggregate_id for message in events.values()}
-    last = _last_run(publisher.pk, aggregates, min(events), rows.db, takes)
+    last = last_runs(publisher.pk, _aggregate_ids(events), min(events), rows.db, takes)
     return {it.id for pk, it in events.items() if pk < last.get(ordering_key_of(it), 0)}
 
 
@@ -313,27 +318,3 @@ def skip_passed(rows: OutboxMessageQuerySet, skipped: Skipped) -> None:
     # Each message is counted for one reason.
     skipped.forgotten -= skipped.passed
     skipped.discarded -= skipped.passed
-
-
-def _last_run(
-    destination_id: int,
-    aggregates: Collection[str],
-    after: int,
-    using: str,
-    takes: Callable[[str], bool] = lambda topic: True,
-) -> dict[int | None, int]:
-    """Return, by ordering key, the primary key of the last message that has succeeded or is running there.
-
-    No index lists the done deliveries of an aggregate, so this starts from the aggregates' messages.
-    """
-    own = Delivery.objects.filter(destination_id=destination_id, message_id=OuterRef("message_id"))
-    key = Subquery(own.values_list(Case(When(_HAS_RUN, then="ordering_key")))[:1])
-    # The exclusions are the condition of the partial index.
-    settled = OutboxMessage.objects.using(using).exclude(status="pending").exclude(aggregate_id="")
-    later = settled.filter(aggregate_id__in=aggregates, id__gt=after).order_by()
-    by_topic = later.annotate(key=key).values_list("key", "topic").annotate(Max("id"))
-    last: dict[int | None, int] = {}
-    for ordering_key, topic, pk in by_topic:
-        if ordering_key is not None and takes(topic):
-            last[ordering_key] = max(pk, last.get(ordering_key, 0))
-    return last

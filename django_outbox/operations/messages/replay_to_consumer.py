@@ -64,6 +64,7 @@ from django_outbox.operations.messages.forgotten import (
     forgotten_among,
     letters_among,
 )
+from django_outbox.operations.messages.last_runs import remembering_runs
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.received_replays import had_by
@@ -391,6 +392,7 @@ class Sent:
     """The number of messages skipped because the consumer has run later events of their aggregate."""
 
 
+@remembering_runs()
 def replay_to_consumer(
     messages: Messages,
     name: str,

@@ -167,7 +167,7 @@ FAULTS = {
         "operator", "ended = may(Verb.RESEND, Delivery)", "ended = ~OPEN"
     ),
     "replays-follow-later-events": Fault(
-        "operator", "store.move_ahead(destination_id, replayed, later)", "pass"
+        "operator", "store.move_ahead(destination_id, replayed, later, spares)", "{}"
     ),
     "replay-resets-open-deliveries": Fault(
         "operator",
