@@ -495,9 +495,7 @@ class Lifecycle(DeliveryTable):
                 order = [place.id for place in merge(movable, replayed[key])]
                 start, end = _ascending(order), order.index(replayed[key][-1].id) + 1
                 unused = repeat(None, spares.get(key, 0) if end < len(order) else 0)
-                moves.append(
-                    zip(repeat(key), chain(order[start:end], unused, order[max(start, end) :]))
-                )
+                moves.append(zip(repeat(key), chain(order[start:end], unused, order[end:])))
                 firsts[replayed[key][0].id] = (destination_id, key)
             ranges = self._give_new_ids(cursor, destination_id, chain(*moves))
             self._make_way(cursor, firsts)

@@ -50,7 +50,7 @@ def keep_order(new: DeliveryQuerySet, destination_id: int) -> None:
     done = store.move_to_spare_ids(destination_id, moves) if moves else set()
     left = {key: _without_first(spare[key], len(moves[key].new_ids)) for key in done}
     firsts = {key: places[0].message_pk for key, places in replayed.items() if key not in done}
-    if later := firsts and store.later_than(destination_id, firsts, before=min(ids)):
+    if firsts and (later := store.later_than(destination_id, firsts, before=min(ids))):
         many = [key for key, places in later.items() if len(places) >= MANY]
         spares = {key: _SPARES_PER_DELIVERY * len(later[key]) for key in many if key in spare}
         ranges = store.move_ahead(destination_id, replayed, later, spares)

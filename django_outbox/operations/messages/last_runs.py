@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import connections
@@ -27,6 +27,8 @@ from django_outbox.models import Delivery, OutboxMessage
 
 #: An aggregate with fewer later messages than this is read again for each batch, which takes no memory.
 LONG = 20
+#: A delivery's end is visible this long after its ``finished_at`` at the latest.
+_COMMIT = timedelta(seconds=1)
 _HAS_RUN = conditions.DONE | conditions.STARTED | ~Q(succeeded_at=None)
 
 #: The ordering key, the topic and the primary key of a message that has run.
@@ -75,7 +77,7 @@ def last_runs(
     runs = _running(destination_id, known, using)
     if seen.last:
         runs += _runs_among(using, destination_id, conditions.DONE, finished_at__gte=seen.read_at)
-    seen.read_at = now
+    seen.read_at = now - _COMMIT
     found, lengths = _read_messages(destination_id, unknown, after, using)
     runs += found
     for key, id_ in aggregates.items():
