@@ -23,7 +23,8 @@ from binascii import Error as Base64Error
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import lru_cache
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from cryptography.exceptions import InvalidTag
@@ -60,10 +61,8 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _json = json.JSONEncoder().encode
 _read_json = json.JSONDecoder().raw_decode
 _FAILED = "the encrypted field could not be decrypted because it is damaged."
-#: ``_WORDS`` names each verified header parameter in error messages. ``_PLACE`` gives the matching
-#: argument of ``open_member()``.
+#: The name of each verified header parameter in error messages.
 _WORDS: dict[str, str] = {"top": "topic", "msg": "message", "ptr": "place in its payload"}
-_PLACE = {"top": "topic", "msg": "message_id", "ptr": "pointer"}
 
 
 def seal_member(
@@ -141,6 +140,7 @@ def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, point
     return _seal("null", header, wrapping_key(key, topic), None, None)
 
 
+@lru_cache(maxsize=256)
 def member_prefix(kid: str) -> str:
     """Return the text with which all payload fields encrypted with this key begin.
 
@@ -311,26 +311,42 @@ def member_kid(token: str) -> str:
     return kid
 
 
+class MemberHeader(NamedTuple):
+    """What an encrypted field says about itself. It is not authenticated."""
+
+    kid: str = ""
+    binding: dict[str, Any] | None = None
+    """The result of ``member_binding()``."""
+    needs_subject_key: bool = False
+    is_erased: bool = False
+    is_receivers: bool = False
+    """Whether it comes from ``seal_member_as_receiver()``."""
+
+
+def member_header(token: str) -> MemberHeader:
+    """Return the header of an encrypted payload field, which is empty if the field is damaged."""
+    try:
+        header = _header(_parts(token)[0])
+    except EncryptionError:
+        return MemberHeader()
+    return MemberHeader(
+        header["kid"],
+        _binding_in(header),
+        header.get("per") == "subject",
+        header.get("erased") is True,
+        header.get("by") == "receiver",
+    )
+
+
 def member_subject_key(token: str) -> str | None:
     """Return the id of the per-person key that encrypted a payload field, or None if none did."""
-    with suppress(EncryptionError):
-        header = _header(_parts(token)[0])
-        return str(header["kid"]) if header.get("per") == "subject" else None
-    return None
+    header = member_header(token)
+    return header.kid if header.needs_subject_key else None
 
 
 def is_erased_member(token: str) -> bool:
     """Return whether an encrypted payload field is only the marker for an erased value."""
-    with suppress(EncryptionError):
-        return _header(_parts(token)[0]).get("erased") is True
-    return False
-
-
-def is_receivers_member(token: str) -> bool:
-    """Return whether the token says that it comes from ``seal_member_as_receiver()``."""
-    with suppress(EncryptionError):
-        return _header(_parts(token)[0]).get("by") == "receiver"
-    return False
+    return member_header(token).is_erased
 
 
 def member_binding(token: str) -> dict[str, Any] | None:
@@ -339,9 +355,14 @@ def member_binding(token: str) -> dict[str, Any] | None:
     Return None if one of them is missing, and raise ``EncryptionError`` if the token is malformed.
     The result can be passed to ``open_member()`` as keyword arguments. It is not authenticated.
     """
-    header = _header(_parts(token)[0])
-    named = {word: header.get(name) for name, word in _PLACE.items()}
-    return named if all(isinstance(each, str) for each in named.values()) else None
+    return _binding_in(_header(_parts(token)[0]))
+
+
+def _binding_in(header: dict[str, Any]) -> dict[str, Any] | None:
+    topic, message_id, pointer = header.get("top"), header.get("msg"), header.get("ptr")
+    if isinstance(topic, str) and isinstance(message_id, str) and isinstance(pointer, str):
+        return {"topic": topic, "message_id": message_id, "pointer": pointer}
+    return None
 
 
 def wrapping_key(key: Key, topic: str) -> bytes:
@@ -420,9 +441,12 @@ def _without_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
+_read_header = json.JSONDecoder(object_pairs_hook=_without_duplicates).decode
+
+
 def _header(protected: str) -> dict[str, Any]:
     try:
-        header = json.loads(decode_bytes(protected).decode(), object_pairs_hook=_without_duplicates)
+        header = _read_header(decode_bytes(protected).decode())
     except ValueError, RecursionError:
         raise DecryptionFailed(
             "the encrypted field is damaged: its header is not valid JSON."

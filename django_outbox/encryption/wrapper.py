@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 #: The only key of the JSON object that replaces an encrypted field.
 WRAPPER = "$jwe"
+#: The test for ``dict`` is several times faster than that for ``Mapping``.
+_OBJECTS = (dict, Mapping)
 
 
 class Placeholder:
@@ -29,9 +31,7 @@ def is_wrapper(value: object) -> bool:
     :param value: Any value from a payload.
     :returns: True if the value looks like a result of ``wrap()``. The content is not verified.
     """
-    return isinstance(value, Placeholder) or (
-        isinstance(value, Mapping)
-        and value.keys() == {WRAPPER}
-        and isinstance(value[WRAPPER], str)
-        and value[WRAPPER].count(".") == 4
-    )
+    if isinstance(value, _OBJECTS) and len(value) == 1 and WRAPPER in value:
+        token = value[WRAPPER]
+        return isinstance(token, str) and token.count(".") == 4
+    return isinstance(value, Placeholder)

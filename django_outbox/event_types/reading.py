@@ -115,7 +115,7 @@ def _with_decrypted_envelope(message: Message) -> Message:
     if '"specversion"' not in message.body or f'"{WRAPPER}"' not in message.body:
         return message
     from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
-    from django_outbox.encryption.jwe import is_receivers_member
+    from django_outbox.encryption.jwe import member_header
     from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields
 
     payload = _parsed(message)
@@ -124,7 +124,7 @@ def _with_decrypted_envelope(message: Message) -> Message:
     outer = find_event_type(message.topic, message.schema_version)
     for field in list(find_encrypted_fields(payload)):
         is_marked = outer is not None and outer.sensitive_fields.protect(field.pointer)
-        if is_receivers_member(field.value[WRAPPER]) and not is_marked:
+        if member_header(field.value[WRAPPER]).is_receivers and not is_marked:
             with suppress(DecryptionFailed):  # The field then becomes a placeholder.
                 decrypt_fields([field], keyring(), message.topic, message.canonical_event_id)
     return replace(message, body=_write_body(payload))

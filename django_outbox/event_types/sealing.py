@@ -280,6 +280,8 @@ def _fields_matching(
     elif isinstance(payload, list):
         steps = enumerate(payload)
     for key, value in steps:
+        if isinstance(value, (str, int, float)):
+            continue
         below = f"{pointer}/{escape_step(str(key))}"
         if matches(value):
             yield Member(below, payload, key)

@@ -16,25 +16,25 @@ those in plaintext get this project's key. Version 0.9.0 has stored such fields,
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Case, Exists, F, Model, OuterRef, Q, When
+from django.db.models import Case, F, Model, OuterRef, Q, When
 
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.bounded import has_none
 from django_outbox.databases.features import uses_sql
-from django_outbox.encryption.conf import INDEX, keyring
+from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
 from django_outbox.encryption.jwe import (
     WRAPPER,
-    is_erased_member,
-    is_receivers_member,
-    member_binding,
-    member_subject_key,
+    MemberHeader,
+    member_header,
+    member_prefix,
     open_member,
     seal_member_as_receiver,
     wrap,
@@ -70,25 +70,25 @@ from django_outbox.operations.personal_data.task_reencryption import (
 )
 from django_outbox.operations.personal_data.tokens import (
     NeededKey,
-    binding_of,
     can_decrypt,
-    can_renew,
     census_of,
     imported_key,
-    kid_of,
     may_need_keyring,
     renewed,
 )
 from django_outbox.parts import has_keyring
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
-#: The number of rows read per query in a full scan. It is small because payloads can be large.
-_CHUNK = 200
+_NO_KEY = NeededKey("")
+#: The number of rows read per query in a full scan.
+_CHUNK = 1000
+#: The number of messages, and of fields with each key, that a test of the keys tries.
+_SAMPLE = 200
 #: The most bytes of payloads in one batch, unless one payload is larger. An e-mail can have many megabytes.
 _BATCH_BYTES = 64 * 1024 * 1024
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen class is three times slower to create.
 class _Row:
     pk: int
     message_id: UUID
@@ -101,6 +101,16 @@ class _Row:
     is_unfinished: bool
     #: Whether it is a call, a task or a mail from before its encryption was turned on.
     has_plaintext: bool
+
+
+class _Field(NamedTuple):
+    """An encrypted field of a message."""
+
+    member: Member
+    token: str
+    header: MemberHeader
+    foreign_topic: str
+    """The topic of another service's event in which the field has arrived, or ""."""
 
 
 class PayloadSource:
@@ -134,14 +144,13 @@ class PayloadSource:
         keyring()  # A keyring that cannot be loaded is an error, and not a failed value.
         tried = Counter[str]()
         for position, row in enumerate(_rows(using, _unfinished(using))):
-            if position >= _CHUNK and all(tried[kid] for kid in kids):
+            if position >= _SAMPLE and all(tried[kid] for kid in kids):
                 return
-            for member in _own_members(row):
-                token = member.value[WRAPPER]
-                kid = kid_of(token)  # Without one, the census counts the field as damaged.
-                if kid and tried[kid] < _CHUNK:
+            for own in _own_fields(row):
+                kid = own.header.kid  # Without one, the census counts the field as damaged.
+                if kid and tried[kid] < _SAMPLE:
                     tried[kid] += 1
-                    yield kid, can_decrypt(token)
+                    yield kid, can_decrypt(own.token)
 
     def census(self, using: str) -> Census:
         """Count the encrypted fields, task results and index tags that use each key."""
@@ -213,18 +222,18 @@ def _reencrypt_message(
 ) -> None:
     __traceback_hide__ = True
     # The checks of every migrate import this module, but write nothing.
-    from django_outbox.producer.validation import byte_length, json_text
+    from django_outbox.producer.validation import byte_length, write_json
 
     payload, topic = message.payload, message.topic
-    before = byte_length(json_text(topic, payload))
+    before = byte_length(write_json(payload))
     is_own = message.kind != Kind.RECEIVED
     if is_own and is_unfinished and any(_unsealed(message)):
         raise PlaintextFound(
             "a field that must be encrypted is stored in plaintext. Discard the message."
         )
-    for member in list(_own_members(message)):
+    for own in _own_fields(message):
         try:
-            member.replace(wrap(renewed(member.value[WRAPPER])))
+            own.member.replace(wrap(renewed(own.token)))
         except EncryptionError:
             if is_unfinished:
                 raise
@@ -236,7 +245,7 @@ def _reencrypt_message(
         )
     if is_own and task.index and (is_unfinished or _can_retag(message, task.using)):
         message.index_tag = _new_tag(message, task)
-    message.size = max(0, message.size + byte_length(json_text(topic, payload)) - before)
+    message.size = max(0, message.size + byte_length(write_json(payload)) - before)
 
 
 def _encrypt_received(message: OutboxMessage) -> None:
@@ -254,10 +263,11 @@ def _decrypted(row: _Row | OutboxMessage, using: str) -> Any:
     __traceback_hide__ = True
     payload, secrets = deepcopy(row.payload), secret_reader(using)
     for member in list(find_encrypted_fields(payload)):
-        if not _foreign_topic(member, row):
-            token = member.value[WRAPPER]
+        token = member.value[WRAPPER]
+        header = member_header(token)
+        if not _foreign_topic(member, header, row):
             # A field that was copied from another event stays bound to that event's context.
-            place = member_binding(token) or member.binding(row.topic, row.message_id)
+            place = header.binding or member.binding(row.topic, row.message_id)
             clear = open_member(token, keyring=keyring(), subject_secrets=secrets, **place)
             member.replace(json.loads(clear))
     return payload
@@ -336,9 +346,12 @@ def _batch(
     }
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
-    is_wanted = may_be_encrypted("payload") | Q(topic__in=marked) | contents.messages
+    is_wanted = Q(topic__in=marked) | contents.messages
     if marked:
         is_wanted |= Q(kind=Kind.RECEIVED)  # Its payload can be an event of another topic.
+    is_wanted |= may_be_encrypted(
+        "payload"
+    )  # It comes last, because it converts the payload to text.
     payload = Case(When(is_wanted, then=F("payload")))
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
     listed = list(rows.values_list("pk", "size", "kind")[:limit])
@@ -373,17 +386,32 @@ def _unfinished(using: str) -> Q:
         return _PENDING_OR_DEAD
     statuses = (Status.PENDING, Status.BLOCKED, Status.DEAD)
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"), status__in=statuses)
-    return _PENDING_OR_DEAD | Q(Exists(deliveries))
+    return _PENDING_OR_DEAD | ~has_none(deliveries)
 
 
 def _is_outdated(row: _Row, task: Task) -> bool:
     if row.has_plaintext or (task.index and _has_outdated_tag(row, task.using)):
         return True
-    tokens = (member.value[WRAPPER] for member in _own_members(row))
     if row.is_unfinished and row.kind != Kind.RECEIVED:
-        return any(_unsealed(row)) or any(kid_of(each) != keyring().primary.kid for each in tokens)
+        return any(_with_old_key(row)) or any(_unsealed(row))
+    if not has_keyring():
+        return False
     has_plaintext = row.kind == Kind.RECEIVED and any(_unsealed(row))
-    return has_keyring() and (has_plaintext or any(map(can_renew, tokens)))
+    return has_plaintext or any(can_decrypt(each.token) for each in _with_old_key(row))
+
+
+def _with_old_key(row: _Row) -> Iterator[_Field]:
+    """Yield this project's fields that do not have the primary key. Most others show that by their prefix."""
+    ring = keyring_if_configured()
+    current = (member_prefix(ring.primary.kid),) if ring else ()
+    # In a received event, only what this project has written is its own.
+    own = tuple(map(member_prefix, ring.keys)) if ring and row.kind == Kind.RECEIVED else ""
+    for member in find_encrypted_fields(row.payload):
+        token = member.value[WRAPPER]
+        if token.startswith(own) and not token.startswith(current):
+            found = _field(member, row)
+            if found and not found.foreign_topic and found.header.kid != keyring().primary.kid:
+                yield found
 
 
 def _has_outdated_tag(row: _Row, using: str) -> bool:
@@ -398,27 +426,27 @@ def _has_outdated_tag(row: _Row, using: str) -> bool:
 def _census(rows: Iterable[_Row], other_kids: Iterable[str]) -> Census:
     needed = Counter(map(NeededKey, other_kids))
     index_kids = Counter[str]()
-    for_replays: dict[str, Counter[str]] = {}
+    for_replays = defaultdict[str, Counter[str]](Counter)
     for row in rows:
-        for member in _keyring_members(row):
-            key = _needed_key(member, row)
+        for each in _keyring_fields(row):
+            key = _needed_key(each, row)
             needed[key] += 1
             if key.topic and row.kind == Kind.RECEIVED:
-                for_replays.setdefault(key.topic, Counter())[key.kid] += not row.is_unfinished
-        needed[NeededKey("")] += row.has_plaintext + sum(1 for _ in _unsealed(row))
+                for_replays[key.topic][key.kid] += not row.is_unfinished
+        needed[_NO_KEY] += row.has_plaintext + len(list(_unsealed(row)))
         if row.index_tag:
             index_kids[_tag_kid(row)] += 1
     replay_only = {topic: dict(kids) for topic, kids in for_replays.items()}
     return replace(census_of(needed, index_kids), replay_only=replay_only)
 
 
-def _needed_key(member: Member, row: _Row) -> NeededKey:
-    token = member.value[WRAPPER]
-    kid = kid_of(token)
-    if row.kind == Kind.RECEIVED and (not kid or _waits_for_shared_key(token, row)):
-        return NeededKey(kid)
-    topic = _foreign_topic(member, row)
-    return imported_key(token, topic) if topic and row.is_unfinished else NeededKey(kid, topic)
+def _needed_key(encrypted: _Field, row: _Row) -> NeededKey:
+    _, token, header, topic = encrypted
+    if row.kind == Kind.RECEIVED and (not header.kid or _waits_for_shared_key(token, row)):
+        return NeededKey(header.kid)
+    if topic and row.is_unfinished:
+        return imported_key(token, topic)
+    return NeededKey(header.kid, topic)
 
 
 def _waits_for_shared_key(token: str, row: _Row) -> bool:
@@ -426,24 +454,30 @@ def _waits_for_shared_key(token: str, row: _Row) -> bool:
     return row.is_unfinished and may_need_keyring(token) and not can_decrypt(token, imported=True)
 
 
-def _keyring_members(row: _Row | OutboxMessage) -> Iterator[Member]:
-    """Yield the encrypted fields, except those that need a person's key."""
-    for member in find_encrypted_fields(row.payload):
-        if member_subject_key(member.value[WRAPPER]) is None:
-            yield member
+def _keyring_fields(row: _Row | OutboxMessage) -> list[_Field]:
+    """Return the encrypted fields, except those that need a person's key."""
+    members = find_encrypted_fields(row.payload)
+    return [found for member in members if (found := _field(member, row))]
 
 
-def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
-    """Yield the encrypted fields, except those that need a person's key or another service's key."""
-    return (member for member in _keyring_members(row) if not _foreign_topic(member, row))
-
-
-def _foreign_topic(member: Member, row: _Row | OutboxMessage) -> str:
-    """Return the topic of another service's event in which the field has arrived, or ""."""
+def _field(member: Member, row: _Row | OutboxMessage) -> _Field | None:
     token = member.value[WRAPPER]
-    place = binding_of(token)
+    header = member_header(token)
+    if header.needs_subject_key:
+        return None
+    return _Field(member, token, header, _foreign_topic(member, header, row))
+
+
+def _own_fields(row: _Row | OutboxMessage) -> list[_Field]:
+    """Return the encrypted fields, except those that need a person's key or another service's key."""
+    return [each for each in _keyring_fields(row) if not each.foreign_topic]
+
+
+def _foreign_topic(member: Member, header: MemberHeader, row: _Row | OutboxMessage) -> str:
+    """Return the topic of another service's event in which the field has arrived, or ""."""
+    token, place = member.value[WRAPPER], header.binding
     if row.kind == Kind.RECEIVED:
-        if (is_erased_member(token) or is_receivers_member(token)) and may_need_keyring(token):
+        if (header.is_erased or header.is_receivers) and may_need_keyring(token):
             return ""  # An erasure or a re-encryption in this project has written it.
         return str(place["topic"]) if place else row.topic
     if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):

@@ -19,9 +19,8 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.jwe import (
     erased_member,
-    is_receivers_member,
     member_binding,
-    member_kid,
+    member_header,
     needs_other_bytes,
     open_member,
     seal_member,
@@ -66,16 +65,12 @@ def census_of(needed: Counter[NeededKey], index_kids: Mapping[str, int]) -> Cens
 
 def kid_of(token: str) -> str:
     """Return the token's key id, or "" if the token is damaged."""
-    with suppress(EncryptionError):
-        return member_kid(token)
-    return ""
+    return member_header(token).kid
 
 
 def binding_of(token: str) -> dict[str, Any] | None:
     """Return the topic, message and path that the token names, or None if it is damaged."""
-    with suppress(EncryptionError):
-        return member_binding(token)
-    return None
+    return member_header(token).binding
 
 
 def can_decrypt(token: str, *, imported: bool = False) -> bool:
@@ -96,13 +91,11 @@ def can_decrypt(token: str, *, imported: bool = False) -> bool:
 def may_need_keyring(token: str) -> bool:
     """Return whether the keyring decrypts the token, or might do so if one of its keys were not disabled."""
     __traceback_hide__ = True
-    if can_decrypt(token):
-        return True
     try:
         keyring().opening(kid_of(token))
     except EncryptionError as error:
         return isinstance(error, KeyDisabled) and not can_decrypt(token, imported=True)
-    return False
+    return can_decrypt(token)
 
 
 def can_renew(token: str) -> bool:
@@ -117,9 +110,10 @@ def renewed(token: str) -> str:
     """
     __traceback_hide__ = True
     ring = keyring()
-    if (place := member_binding(token)) is None:
+    header = member_header(token)
+    if (place := header.binding or member_binding(token)) is None:  # The latter names a damage.
         raise DecryptionFailed("the encrypted field is damaged: its header is incomplete.")
-    seal = seal_member_as_receiver if is_receivers_member(token) else seal_member
+    seal = seal_member_as_receiver if header.is_receivers else seal_member
     try:
         return seal(open_member(token, keyring=ring, **place), keyring=ring, **place)
     except SubjectErased:

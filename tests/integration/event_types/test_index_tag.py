@@ -31,9 +31,11 @@ from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,
     on_mysql,
+    on_postgresql,
 )
 from tests.support.isolation import isolation
 from tests.support.key_service import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
+from tests.support.plans import explained
 from tests.support.registries import forget_event_type
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker
@@ -227,6 +229,15 @@ def test_the_census_reads_few_messages_at_a_time_and_payloads_only_where_somethi
         assert PayloadSource().census("default").kids == {"2026a": 3}
     rows, _ = reencryption._batch("default", Q(), 0, 10)
     assert [row.payload is None for row in rows] == [False, True] * 3
+
+
+@on_postgresql
+def test_a_batch_looks_up_the_deliveries_of_its_own_messages_only(database):
+    enqueued()
+    with explained() as statements:
+        PayloadSource().step(Task(dry_run=True), None)
+    [plan] = [each.plan for each in statements if "on django_outbox_delivery" in each.plan]
+    assert "hashed" not in plan, "PostgreSQL would read the whole backlog to build the hash table"
 
 
 @on_every_database_and_mongodb
