@@ -280,13 +280,13 @@ def _fields_matching(
     elif isinstance(payload, list):
         steps = enumerate(payload)
     for key, value in steps:
-        if isinstance(value, (str, int, float)):
-            continue
-        below = f"{pointer}/{escape_step(str(key))}"
-        if matches(value):
-            yield Member(below, payload, key)
-        else:
-            yield from _fields_matching(matches, value, below)
+        is_match = matches(value)
+        if is_match or isinstance(value, (dict, list)):
+            below = f"{pointer}/{escape_step(str(key))}"
+            if is_match:
+                yield Member(below, payload, key)
+            else:
+                yield from _fields_matching(matches, value, below)
 
 
 def is_foreign(field: Member, topic: str, message_id: UUID | str) -> bool:
