@@ -22,7 +22,7 @@ from tests.support.databases import on_every_database
 pytestmark = [on_every_database, pytest.mark.slow]
 
 HOUR = timedelta(hours=1)
-BATCH = 4
+BATCH = 8
 
 
 def publish(number):
@@ -48,6 +48,10 @@ def history(database, outbox_settings):
 
 def own():
     return Delivery.objects.filter(destination__name="state")
+
+
+def message_ids(ids):
+    return set(OutboxMessage.objects.filter(id__in=ids).values_list("message_id", flat=True))
 
 
 def replay(ids, **options):
@@ -76,7 +80,7 @@ def claim(rows):
 def finish(*ids):
     """Let a worker handle these first events of their orders."""
     claimed = claim(100)
-    wanted = set(OutboxMessage.objects.filter(id__in=ids).values_list("message_id", flat=True))
+    wanted = message_ids(ids)
     store_for().finish([each for each in claimed if each.message.id in wanted])
     store_for().release([each for each in claimed if each.message.id not in wanted])
     store_for().unblock({Destination.objects.get(name="state").pk: 0})
@@ -114,27 +118,30 @@ def test_the_messages_of_a_long_aggregate_are_read_once(history):
 def test_a_later_event_that_runs_between_batches_stops_its_aggregate(history, is_running):
     def run_a_later_event(seen):
         if seen == 3 * BATCH:
-            *earlier, later = claim(11)[:13]
+            claimed = claim(24)
+            replayed = message_ids(history)
+            earlier = [each for each in claimed if each.message.id in replayed]
+            later = next(each for each in claimed if each not in earlier)
             store_for().finish(earlier)
             store_for().start([later])
             if not is_running:
                 store_for().finish([later])
 
-    assert replay(history, progress=run_a_later_event).passed == 18
+    assert replay(history, progress=run_a_later_event).passed == 12
 
 
 def test_a_later_event_that_has_got_its_turn_loses_it_again(history):
-    replay(history[:8])
-    finish(*history[:8])
-    replay(history[8:12])
+    replay(history[:16])
+    finish(*history[:16])
+    replay(history[16:24])
     assert_in_order()
 
 
 def test_a_claimed_later_event_loses_its_lease(history):
-    replay(history[:8])
+    replay(history[:16])
     claimed = claim(100)
-    replay(history[8:12])
-    assert len(store_for().start(claimed)) == 8
+    replay(history[16:24])
+    assert len(store_for().start(claimed)) == 16
 
 
 def test_a_dead_later_event_no_longer_blocks_the_history(history):
@@ -142,10 +149,10 @@ def test_a_dead_later_event_no_longer_blocks_the_history(history):
         pk__in=list(own().filter(status=Status.PENDING).values_list("pk", flat=True))
     )
     store_for().mark_dead(dead, "too early")
-    replay(history[:8])
-    finish(*history[:8])
-    replay(history[8:])
-    assert len(claim(100)) == 40
+    replay(history[:16])
+    own().filter(message_id__in=message_ids(history)).update(status=Status.DONE)
+    replay(history[16:])
+    assert {each.message.id for each in claim(2)} == message_ids(history[16:18])
 
 
 def test_older_history_goes_before_that_which_has_taken_spare_ids(history):
@@ -154,8 +161,8 @@ def test_older_history_goes_before_that_which_has_taken_spare_ids(history):
 
 
 def test_spare_ids_that_the_database_has_drawn_again_are_not_used(history):
-    replay(history[:8])
+    replay(history[:16])
     other = Delivery.objects.filter(destination__name="ledger").values_list("pk", flat=True)[0]
     Delivery.objects.filter(pk=other).update(id=SpareIds.objects.all()[0].ranges[0][0])
-    replay(history[8:])
+    replay(history[16:])
     assert_in_order()
