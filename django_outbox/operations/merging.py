@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet
 
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
@@ -23,7 +23,8 @@ from django_outbox.consumers.registry import (
     consumer_named,
     is_registered,
 )
-from django_outbox.databases import alias_for
+from django_outbox.databases import alias_for, database_for
+from django_outbox.databases.bounded import has_none
 from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
     routed_consumers,
@@ -58,7 +59,14 @@ from django_outbox.models import (
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.sequences import merge_consumer
-from django_outbox.operations.stored_consumers import Stored, add, compared, remove, remove_patterns
+from django_outbox.operations.stored_consumers import (
+    Stored,
+    add,
+    compared,
+    ids_read_ahead,
+    remove,
+    remove_patterns,
+)
 
 
 class MergeRefused(OutboxError):
@@ -300,8 +308,8 @@ def _backdate(target: Stored, source: Stored) -> None:
 
 def _delete_repeated(deliveries: DeliveryQuerySet, target: Stored) -> None:
     database = store_for(deliveries.db).database
-    for ids in id_chunks(deliveries.filter(_is_in(target.deliveries, "message_id"))):
-        database.retrying(deliveries.filter(id__in=ids).only("id").delete)
+    for chunk in _chunks(deliveries, _is_in(target.deliveries, "message_id")):
+        database.retrying(chunk.only("id").delete)
 
 
 def _remove_source(source: Stored, target: Stored) -> int:
@@ -330,8 +338,8 @@ def _remove_source(source: Stored, target: Stored) -> int:
 def _move_deliveries(deliveries: DeliveryQuerySet, source: Destination, target: Stored) -> int:
     repeated = target.deliveries.filter(_is_in(deliveries.done(), "message_id"))
     store_for(deliveries.db).discard(repeated, f"already handled by {source.name}")
-    only_own = deliveries.exclude(_is_in(target.deliveries, "message_id"))
-    moved = _update(only_own, destination=target.destination)
+    is_only_own = ~_is_in(target.deliveries, "message_id")
+    moved = _update(deliveries, is_only_own, destination=target.destination)
     _reorder(target)
     return moved
 
@@ -339,8 +347,7 @@ def _move_deliveries(deliveries: DeliveryQuerySet, source: Destination, target: 
 def _reorder(stored: Stored) -> None:
     """Requeue the open deliveries in the order of their ids. An aggregate may have two pending ones, or none."""
     store = store_for(stored.deliveries.db)
-    for ids in id_chunks(stored.deliveries.open().exclude(ordering_key=None)):
-        chunk = stored.deliveries.filter(id__in=ids)
+    for chunk in _chunks(stored.deliveries.open().exclude(ordering_key=None), conditions.OPEN):
         with store.database.transaction():
             store.discard(chunk)
             store.requeue(chunk)
@@ -372,11 +379,14 @@ def _move_inbox(name: str, consumer: Consumer, message_ids: Sequence[UUID] | Non
         for alias in {inbox, alias_for(model)}:
             if not (is_configured(alias) and has_table(model, alias)):
                 continue
-            rows = model.objects.using(alias).filter(chosen)
+            rows = model.objects.using(alias)
             theirs, own = rows.filter(consumer=gone), rows.filter(consumer=kept)
-            for ids in id_chunks(_outdated(own, theirs, key)):
-                rows.filter(id__in=ids).delete()
-            _update(theirs.exclude(_is_in(own, *key)), consumer=kept)
+            if model is ExternalCall:
+                # These would allow an effect that the other name's rows prevent.
+                failed = own.filter(chosen, state=CallState.FAILED)
+                for chunk in _chunks(failed, Q(_is_in(theirs, *key), state=CallState.FAILED)):
+                    chunk.delete()
+            _update(theirs.filter(chosen), ~_is_in(own, *key), consumer=kept)
     if message_ids is not None:
         return  # The sequences also protect the topics that stay.
     for alias in {inbox, alias_for(AggregateCursor)}:
@@ -384,18 +394,22 @@ def _move_inbox(name: str, consumer: Consumer, message_ids: Sequence[UUID] | Non
             merge_consumer(alias, *scoped)
 
 
-def _outdated(own: QuerySet[Any], theirs: QuerySet[Any], key: tuple[str, ...]) -> QuerySet[Any]:
-    """Return the consumer's rows that would allow an effect which the other name's rows prevent."""
-    if own.model is ExternalCall:
-        return own.filter(_is_in(theirs, *key), state=CallState.FAILED)
-    return own.none()
+def _is_in(rows: QuerySet[Any], *key: str) -> Q:
+    """Return a filter for the rows that have the same ``key`` as one of these.
+
+    The statistics say that a new name has no rows, so a join would compare each row with all of them.
+    """
+    return ~has_none(rows.filter(**{column: OuterRef(column) for column in key}))
 
 
-def _is_in(rows: QuerySet[Any], *key: str) -> Exists:
-    """Return a filter for the rows that have the same ``key`` as one of these."""
-    return Exists(rows.filter(**{column: OuterRef(column) for column in key}))
-
-
-def _update(rows: QuerySet[Any], **values: Any) -> int:
+def _chunks(rows: QuerySet[Any], *checks: Q) -> Iterator[QuerySet[Any]]:
+    """Yield the rows in chunks that are selected by id. ``checks`` are applied when a chunk has its turn."""
     table = rows.model.objects.using(rows.db)
-    return sum(table.filter(id__in=ids).update(**values) for ids in id_chunks(rows))
+    has_pk_in = database_for(rows.db).has_pk_in
+    for candidates in ids_read_ahead(rows):
+        if ids := list(table.filter(has_pk_in(candidates), *checks).values_list("id", flat=True)):
+            yield table.filter(has_pk_in(ids))
+
+
+def _update(rows: QuerySet[Any], *checks: Q, **values: Any) -> int:
+    return sum(chunk.update(**values) for chunk in _chunks(rows, *checks))

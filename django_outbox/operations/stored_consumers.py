@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
+from django.db.models import QuerySet
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import MAX_NAME, Consumer, all_consumers, with_reactions
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.destinations import routed_consumers, store_destinations
 from django_outbox.deliveries.renames import common_patterns, declared_patterns, not_covered
 from django_outbox.exceptions import OutboxError
@@ -21,6 +24,8 @@ from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.forgotten import bypassed_discards
 
 _FINISHED = (Status.DONE, Status.DISCARDED)
+#: The number of ids that one query reads for a merge or a removal.
+_READ_AHEAD = 100_000
 
 
 class RemovalRefused(OutboxError):
@@ -177,6 +182,15 @@ def check_removal(stored: Stored, *, with_deliveries: bool) -> None:
             )
 
 
+def ids_read_ahead(rows: QuerySet[Any]) -> Iterator[Sequence[int]]:
+    """Yield the ids of a consumer's rows in chunks. A row may have changed since its id was read.
+
+    No index has these rows in the order of their ids, so each query may have to sort all that remain.
+    """
+    for ids in id_chunks(rows, _READ_AHEAD):
+        yield from chunks(ids)
+
+
 def remove(
     stored: Stored,
     *,
@@ -201,9 +215,8 @@ def remove(
     deletable = stored.deliveries
     if not with_deliveries:
         deletable = deletable.filter(~bypassed_discards(deletable), status__in=_FINISHED)
-    for ids in id_chunks(deletable):
-        database.retrying(deletable.filter(id__in=ids).only("id").delete)
-        deleted += len(ids)
+    for ids in ids_read_ahead(deletable):
+        deleted += database.retrying(deletable.filter(id__in=ids).only("id").delete)[0]
         progress(deleted)
 
     def delete_the_rest() -> int:
