@@ -14,7 +14,7 @@ from typing import Any
 from django.db.models import Count
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.logs import message_count_text
@@ -54,7 +54,8 @@ class Elsewhere:
         others = operable_destinations().exclude(id__in=[each.id for each in selected.destinations])
         rows = SelectedDeliveries.matching(self._action, selection, others).changeable()
         counted = rows.values_list("destination__kind", "destination__name").annotate(n=Count("id"))
-        found = list(counted.order_by("-n", "destination__name"))
+        with database_for(rows.db).reading_many():
+            found = list(counted.order_by("-n", "destination__name"))
         if not found:
             return self._dead_letters(selected)
         first, *rest = (option_value(kind, name) for kind, name, _number in found)
@@ -132,7 +133,8 @@ class Elsewhere:
         if selected.deliveries:
             rows = rows.exclude(id__in=selected.deliveries.rows.values("id"))
         others = SelectedDeliveries(self._action, rows, Consent.implied_by(self._selection))
-        return others.changeable().count()
+        with database_for(rows.db).reading_many():
+            return others.changeable().count()
 
     def _count_in_table(self) -> int:
         if not uses_table():

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django.db.models import Q
 
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.models import Destination, OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import (
     REQUEUE,
@@ -55,7 +55,10 @@ class SelectedRows:
 
     def preview(self, audience: Audience) -> Preview:
         """Count what ``apply()`` would change and skip."""
-        preview = self.deliveries.preview(audience) if self.deliveries else Preview()
+        preview = Preview()
+        if self.deliveries:
+            with database_for(self.deliveries.rows.db).reading_many():
+                preview = self.deliveries.preview(audience)
         return preview + self.in_outbox.preview(audience) if self.in_outbox else preview
 
     def message_ids(self) -> set[UUID]:
