@@ -18,7 +18,7 @@ from django.db.models import Q, QuerySet
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, remembered
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.foundation.orm.tenancy import configured
@@ -135,11 +135,14 @@ def still_stored(
             AuditedMessage.objects.using(alias).filter(_is_recent(), change__in=REQUEUES),
         ]
         for rows in (each for each in sources if has_table(each.model, alias)):
-            own = _among(rows, message_ids)
+            rest = [each for each in message_ids if each not in found]
+            own = dict(rows.filter(message_id__in=rest).order_by().values_list("pk", "message_id"))
             for gone in doomed:
-                if (gone.model, gone.db) == (rows.model, alias):
-                    own -= _among(gone, message_ids)
-            found.update(message_id for _, message_id in own)
+                if own and (gone.model, gone.db) == (rows.model, alias):
+                    among = gone.filter(database_for(alias).has_pk_in(list(own)))
+                    for pk in among.order_by().values_list("pk", flat=True):
+                        del own[pk]
+            found.update(own.values())
     return found
 
 
@@ -170,7 +173,3 @@ def _with_spare_ids(rows: QuerySet[Any]) -> dict[Any, set[UUID]]:
         tenants = {None, by_suffix.get(f"@{name.partition('@')[2]}", active)}
         ids[pk] = {message_id, *(spare_id(message_id, topic, each) for each in tenants)}
     return ids
-
-
-def _among(rows: QuerySet[Any], message_ids: Collection[UUID]) -> set[tuple[int, UUID]]:
-    return set(rows.filter(message_id__in=message_ids).order_by().values_list("pk", "message_id"))
