@@ -18,10 +18,10 @@ from django_outbox.models import ExternalCall
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.queues import (
-    IN_TABLE,
     ON_BROKER,
     celery_keys,
     dead_letter_queues,
+    without_place,
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable
@@ -135,8 +135,7 @@ def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
         name for name, names in readers.items() if not names
     }
     for queue in shown:
-        plain = queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
-        if queue == f"consumer:{consumer}" or plain in own:
+        if queue == f"consumer:{consumer}" or without_place(queue) in own:
             yield queue
 
 

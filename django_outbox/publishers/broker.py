@@ -19,7 +19,7 @@ from django_outbox.publishers.base import Receipt
 
 if TYPE_CHECKING:
     from django_outbox.transports import Worker
-    from django_outbox.transports.dead_letters import DeadLetterStore
+    from django_outbox.transports.dead_letters import MovableStore
     from django_outbox.transports.queues import ConsumedQueue
 
 
@@ -80,7 +80,7 @@ class Broker(Protocol):
         Raise ``UnknownConsumer`` if a name is not registered.
         """
 
-    def dead_letters(self) -> DeadLetterStore:
+    def dead_letters(self) -> MovableStore:
         """Return the store that holds this broker's dead letters."""
 
     def monitor(self, unlisted: Sequence[str]) -> QueueMonitor | None:

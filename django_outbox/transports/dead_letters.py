@@ -178,18 +178,11 @@ type Keep = Callable[[Sequence[TakenLetter]], Sequence[str]]
 type SendBack = Callable[[Sequence[RawLetter], Visit], Sequence[int]]
 
 
-@runtime_checkable
-class MovableStore(Protocol):
-    """The extra methods that a ``DeadLetterStore`` needs to move its dead letters to the database."""
+class LetterOrigin(Protocol):
+    """Where dead letters in the table have come from: a broker, a user's transport or Celery's workers."""
 
-    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Move dead letters from a queue of the broker to the database, and return the counts.
-
-        ``keep`` stores them in the database. Only those that it has stored are removed from the
-        broker. The method ends early once ``is_stopped()`` returns True.
-
-        One call may move only some of them, or none if another process is reading the queue.
-        """
+    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
+        """See ``DeadLetterStore.queues()``."""
         ...
 
     def restore(self, raw: RawLetter) -> DeadLetter:
@@ -204,6 +197,36 @@ class MovableStore(Protocol):
         ...
 
 
+@runtime_checkable
+class MovableStore(DeadLetterStore, LetterOrigin, Protocol):
+    """A broker's dead-letter queues, whose messages can be moved to the table."""
+
+    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
+        """Move dead letters from a queue of the broker to the database, and return the counts.
+
+        ``keep`` stores them in the database. Only those that it has stored are removed from the
+        broker. The method ends early once ``is_stopped()`` returns True.
+
+        One call may move only some of them, or none if another process is reading the queue.
+        """
+        ...
+
+
+def dead_letter_queue_of(queue: str) -> str:
+    """Return the name under which the dead letters of this queue are shown, if only the table has them."""
+    return f"{queue}.dead"
+
+
+def places_of(stores: Mapping[str, DeadLetterStore | LetterOrigin]) -> dict[str, tuple[str, str]]:
+    """Map the name that users see for each queue to its publisher's alias and its name on that broker."""
+    places: dict[str, tuple[str, str]] = {}
+    for alias, store in stores.items():
+        for queue in store.queues():
+            shown = f"{alias}:{queue}" if queue in places else queue
+            places[shown] = (alias, queue)
+    return places
+
+
 class SeveralStores:
     """A ``DeadLetterStore`` that combines the stores of several brokers, given by publisher alias.
 
@@ -216,13 +239,8 @@ class SeveralStores:
 
     def __init__(self, stores: Mapping[str, DeadLetterStore]) -> None:
         self._stores = stores
-        self.places: dict[str, tuple[str, str]] = {}
-        """Maps the queue name shown to users to the publisher alias and the name on that broker."""
+        self._places = places_of(stores)
         self._outages: dict[str, str] = {}
-        for alias, store in stores.items():
-            for queue in store.queues():
-                shown = f"{alias}:{queue}" if queue in self.places else queue
-                self.places[shown] = (alias, queue)
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the names of the dead-letter queues that belong to the consumed queues ``names``.
@@ -230,7 +248,7 @@ class SeveralStores:
         If ``names`` is empty, return all dead-letter queues of all brokers.
         """
         if not names:
-            return tuple(self.places)
+            return tuple(self._places)
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
@@ -266,8 +284,8 @@ class SeveralStores:
         raise DeadLettersUnavailable(f"Could not read {queue!r}: {self._outages[alias]}")
 
     def _place(self, name: str) -> tuple[str, str]:
-        if name in self.places:
-            return self.places[name]
+        if name in self._places:
+            return self._places[name]
         alias, _, queue = name.partition(":")
         if alias and queue and alias in self._stores:
             return alias, queue
@@ -275,12 +293,12 @@ class SeveralStores:
 
     def _named(self, name: str) -> list[str]:
         """Return the dead-letter queues for this name, one per broker that has such a queue."""
-        if name in self.places:
+        if name in self._places:
             return [name]
         alias, queue = self._place(name)
         aliases = list(self._stores) if queue == name else [alias]
         places = {(broker, self._stores[broker].queues([queue])[0]) for broker in aliases}
-        found = [shown for shown, place in self.places.items() if place in places]
+        found = [shown for shown, place in self._places.items() if place in places]
         if found:
             return found
         prefix = name.removesuffix(queue)

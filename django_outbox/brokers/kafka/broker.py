@@ -34,7 +34,7 @@ from django_outbox.publishers.broker import (
     Requirement,
 )
 from django_outbox.transports import Worker
-from django_outbox.transports.dead_letters import DeadLetterStore
+from django_outbox.transports.dead_letters import MovableStore
 from django_outbox.transports.queues import consumers_of
 
 #: Bytes that a record needs in addition to payload and headers: its key, CloudEvents attributes and framing.
@@ -145,7 +145,7 @@ class KafkaBroker(Broker):
         others = [read_group(self.alias, self._options, name)[0] for name in unlisted]
         return KafkaMonitor([*self.queues(), *others], self._options)
 
-    def dead_letters(self) -> DeadLetterStore:
+    def dead_letters(self) -> MovableStore:
         """Return the object that lists, requeues and discards dead letters."""
         from django_outbox.brokers.kafka.dead_letters import KafkaDeadLetters
 

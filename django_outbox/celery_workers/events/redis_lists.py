@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connection_with_timeout
-from django_outbox.brokers.celery.events.dead_letters import dead_letter_queue_of
 from django_outbox.brokers.celery.log import logger
 from django_outbox.celery_workers.events.intake import describe
 from django_outbox.operations.dead_letters.mover import keep_call
+from django_outbox.transports.dead_letters import dead_letter_queue_of
 
 #: The timeout in seconds for each answer.
 _TIMEOUT: Final = 5.0

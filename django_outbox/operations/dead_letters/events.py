@@ -15,7 +15,7 @@ from django_outbox.operations.dead_letters.actions import event_in
 from django_outbox.operations.dead_letters.content import content_of, raw_in
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from django_outbox.producer.validation import write_json
-from django_outbox.transports.dead_letters import DeadLetter, MovableStore, RawLetter
+from django_outbox.transports.dead_letters import DeadLetter, LetterOrigin, RawLetter
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,15 +80,16 @@ def stored_letters(
     longer in the settings.
     """
     __traceback_hide__ = True
-    stores: dict[str, object] = {}
+    stores: dict[str, LetterOrigin | None] = {}
     for row in rows:
         if row.queue not in stores:
             known = dead_letter_queues([row.queue]).values()
             stores[row.queue] = next((each.store for each in known if each.key == row.queue), None)
-        store, raw = stores[row.queue], None
+        store = stores[row.queue]
+        raw = None
         with suppress(EncryptionError):
             raw = raw_in(row)
-        if raw is None or not isinstance(store, MovableStore):
+        if raw is None or store is None:
             unread.append(row.pk)
             continue
         yield row, raw, store.restore(raw)
@@ -103,7 +104,8 @@ def _replace(holder: Any, old: Any, new: Any) -> bool:
     is_found = False
     for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
         if value == old:
-            holder[key], is_found = new, True
+            holder[key] = new
+            is_found = True
         elif isinstance(value, dict | list):
             is_found |= _replace(value, old, new)
     return is_found

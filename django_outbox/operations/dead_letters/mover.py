@@ -16,7 +16,7 @@ from functools import partial
 from hashlib import sha256
 from operator import attrgetter
 from time import monotonic
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 from django.db import connections
@@ -48,7 +48,7 @@ from django_outbox.models.encrypted_json import verify_key
 from django_outbox.operations.dead_letters.actions import event_in, outline
 from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.inboxes import message_in
-from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
+from django_outbox.operations.dead_letters.own_transports import raw_letter
 from django_outbox.operations.dead_letters.queues import (
     OF_CELERY,
     DeadLetterQueue,
@@ -70,6 +70,7 @@ from django_outbox.transports.dead_letters import (
     RawLetter,
     TakenLetter,
     Visit,
+    dead_letter_queue_of,
 )
 from django_outbox.transports.headers import dead_letter_headers
 from django_outbox.transports.sizes import abridged
@@ -106,10 +107,10 @@ def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: 
     :returns: The counts. ``moved`` can be less than ``total``, because one call moves a limited number.
     :raises OutboxError: If the broker or the queue cannot be read.
     """
-    if not isinstance(queue.store, MovableStore):
-        raise DeadLettersUnavailable(f"The broker of {queue.name!r} cannot move dead letters.")
     if configured() is None:
         _prepare(outbox_alias())  # Receive nothing that cannot be stored.
+    if not isinstance(queue.store, MovableStore):  # A user's transport writes to the table itself.
+        return Visit(total=0)
     return queue.store.move(queue.name, partial(_keep, queue), is_stopped)
 
 
@@ -147,7 +148,7 @@ def keep_call(driver: str, queue: str, raw: RawLetter, identity: bytes = b"") ->
     """
     __traceback_hide__ = True
     place = celery_queue(f"{OF_CELERY}{driver}:{dead_letter_queue_of(queue)}")
-    letter = cast("MovableStore", place.store).restore(raw)
+    letter = place.store.restore(raw)
     try:
         return _keep_one(place, TakenLetter(letter, raw, identity or _bytes_of(raw), not identity))
     finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -13,18 +13,12 @@ from django_outbox.foundation.logs import class_name
 from django_outbox.transports import Requeueable, decode
 from django_outbox.transports.dead_letters import (
     DeadLetter,
-    Decision,
-    Keep,
     RawLetter,
     SendBack,
     Visit,
+    dead_letter_queue_of,
     letter_of,
 )
-
-
-def dead_letter_queue_of(queue: str) -> str:
-    """Return the name under which the dead letters of this queue are shown."""
-    return f"{queue}.dead"
 
 
 def raw_letter(headers: Mapping[str, Any], body: bytes, added: Mapping[str, str]) -> RawLetter:
@@ -48,7 +42,7 @@ def _parts(raw: RawLetter) -> tuple[dict[str, Any], bytes, dict[str, str]]:
 
 @dataclass(frozen=True, slots=True)
 class OwnStore:
-    """A ``DeadLetterStore`` and ``MovableStore`` for a publisher that is ``Requeueable``.
+    """The ``LetterOrigin`` of a publisher that is ``Requeueable``.
 
     The broker itself never has dead letters, because the source stores them in the table at once.
     """
@@ -59,20 +53,6 @@ class OwnStore:
         """Return the dead-letter queues of the named queues, or of all queues."""
         own = {each: dead_letter_queue_of(each) for each in self.publisher.queue_names}
         return tuple(own.get(name, name) for name in names or own)
-
-    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """Return 0 for each queue."""
-        return dict.fromkeys(queues, 0)
-
-    def visit(
-        self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
-    ) -> Visit:
-        """Report an empty queue."""
-        return Visit(total=0)
-
-    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        """Report an empty queue."""
-        return Visit(total=0)
 
     def restore(self, raw: RawLetter) -> DeadLetter:
         """Rebuild a ``DeadLetter`` from its data in the database."""

@@ -13,7 +13,7 @@ from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters.own_transports import OwnStore
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.transports import Requeueable
-from django_outbox.transports.dead_letters import DeadLetterStore, SeveralStores
+from django_outbox.transports.dead_letters import LetterOrigin, places_of
 
 #: A queue's dead letters can be on the broker and in the table. The place that ``DEAD_LETTERS_IN`` selects is
 #: shown under the queue's name, and the other one under that name with one of these suffixes.
@@ -30,7 +30,7 @@ class DeadLetterQueue:
 
     alias: str
     """The alias of the broker's publisher."""
-    store: DeadLetterStore
+    store: LetterOrigin
     name: str
     """The name of the dead-letter queue on its broker."""
 
@@ -40,6 +40,11 @@ class DeadLetterQueue:
         ``StoredDeadLetter.queue``.
         """
         return f"{self.alias}:{self.name}"
+
+
+def without_place(shown: str) -> str:
+    """Return a queue's name without the suffix ``ON_BROKER`` or ``IN_TABLE``."""
+    return shown.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
 
 
 def keeps_in_table() -> bool:
@@ -93,9 +98,11 @@ def celery_queue(key: str) -> DeadLetterQueue:
 
 def broker_queues() -> dict[str, DeadLetterQueue]:
     """Return the result of ``dead_letter_queues()`` without the queues of Celery's workers."""
-    stores = {each.alias: each.dead_letters() for each in all_brokers() if each.is_configured}
+    stores: dict[str, LetterOrigin] = {
+        each.alias: each.dead_letters() for each in all_brokers() if each.is_configured
+    }
     stores |= own_stores()
     return {
         shown: DeadLetterQueue(alias, stores[alias], name)
-        for shown, (alias, name) in SeveralStores(stores).places.items()
+        for shown, (alias, name) in places_of(stores).items()
     }

@@ -54,7 +54,7 @@ from django_outbox.tenants import TenantRefused, bound_to_outbox, current_tenant
 from django_outbox.transports.dead_letters import (
     DeadLetter,
     Decision,
-    MovableStore,
+    LetterOrigin,
     RawLetter,
     SendBack,
     Visit,
@@ -366,9 +366,9 @@ class DeadLetterTable:
         own = name.removeprefix(f"{queue.alias}:")
         return queue.name in queue.store.queues([own])
 
-    def _store(self, queue: str) -> MovableStore:
+    def _store(self, queue: str) -> LetterOrigin:
         found = self._configured.get(queue)
-        if found is None or not isinstance(found.store, MovableStore):
+        if found is None:
             raise DeadLettersUnavailable(
                 f"The queue of {queue!r} is no longer in the settings. Add it again, or discard its"
                 " dead letters."

@@ -15,10 +15,9 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.messages import Message
 from django_outbox.models import AuditedMessage
 from django_outbox.operations.dead_letters.queues import (
-    IN_TABLE,
-    ON_BROKER,
     celery_keys,
     dead_letter_queues,
+    without_place,
 )
 from django_outbox.operations.receivers import broker_queues
 
@@ -34,7 +33,7 @@ def discarded_letters(messages: Iterable[Message], using: str) -> dict[UUID, set
     changes = AuditedMessage.objects.using(using).filter(message_id__in=list(by_identity))
     latest = {}
     for each in changes.order_by("changed_at"):
-        place = each.place.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
+        place = without_place(each.place)
         if place in known:
             latest[each.message_id, known[place].name] = each.change
     found = defaultdict[UUID, set[str]](set)

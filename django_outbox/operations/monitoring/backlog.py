@@ -21,7 +21,6 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.foundation.background.agenda import Track, agenda
 from django_outbox.foundation.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
-from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
@@ -30,6 +29,7 @@ from django_outbox.operations.monitoring.tallies import TASK, WAITING, Cohort, T
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.transports import HasQueues, Measurable, Requeueable
+from django_outbox.transports.dead_letters import dead_letter_queue_of
 
 # Deliveries.
 

@@ -5,7 +5,7 @@ They are in the table on every broker, and a requeue stores them without sending
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -28,11 +28,10 @@ from django_outbox.foundation.logs import class_name
 from django_outbox.tenants import in_served_outbox
 from django_outbox.transports.dead_letters import (
     DeadLetter,
-    Decision,
-    Keep,
     RawLetter,
     SendBack,
     Visit,
+    dead_letter_queue_of,
 )
 
 NEEDS_SQL: Final = (
@@ -41,28 +40,12 @@ NEEDS_SQL: Final = (
 )
 
 
-def dead_letter_queue_of(queue: str) -> str:
-    """Return the name under which the dead letters of this queue are shown."""
-    return f"{queue}.dead"
-
-
 class CeleryDeadLetters:
-    """The ``DeadLetterStore`` and ``MovableStore`` for these dead letters, of which no broker has any."""
+    """The ``LetterOrigin`` of these dead letters, of which no broker has any."""
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the dead-letter queues of the named queues, which may be dead-letter queues themselves."""
         return tuple(dead_letter_queue_of(name.removesuffix(".dead")) for name in names)
-
-    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        return dict.fromkeys(queues, 0)
-
-    def visit(
-        self, queue: str, decide: Callable[[DeadLetter], Decision], most: int | None = None
-    ) -> Visit:
-        return Visit(total=0)
-
-    def move(self, queue: str, keep: Keep, is_stopped: Callable[[], bool]) -> Visit:
-        return Visit(total=0)
 
     def restore(self, raw: RawLetter) -> DeadLetter:
         """Rebuild a ``DeadLetter`` from its data in the database."""
