@@ -10,7 +10,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.models import AuditedMessage
 from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.audit_trail import changes_of
-from django_outbox.operations.dead_letters.actions import BrokerQueues
+from django_outbox.operations.dead_letters.brokers import BrokerQueues
 from django_outbox.operations.inbox_retention import still_stored
 from django_outbox.operations.messages.failed import failures_among
 from django_outbox.operations.messages.selection import Selection

@@ -32,7 +32,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import main_alias
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.operations.dead_letters.mover import keep_call
+from django_outbox.operations.dead_letters.storing import keep_call
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import RawLetter
 from django_outbox.transports.headers import dead_letter_headers

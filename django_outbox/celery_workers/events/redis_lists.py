@@ -13,7 +13,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connection_with_timeout
 from django_outbox.brokers.celery.log import logger
 from django_outbox.celery_workers.events.intake import describe
-from django_outbox.operations.dead_letters.mover import keep_call
+from django_outbox.operations.dead_letters.storing import keep_call
 from django_outbox.transports.dead_letters import dead_letter_queue_of
 
 #: The timeout in seconds for each answer.

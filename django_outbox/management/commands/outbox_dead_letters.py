@@ -32,7 +32,8 @@ from django_outbox.management.elsewhere import Elsewhere
 from django_outbox.management.output import lines
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
-from django_outbox.operations.dead_letters.actions import FoundLetters, dead_letters, shortfall
+from django_outbox.operations.dead_letters.actions import FoundLetters, shortfall
+from django_outbox.operations.dead_letters.brokers import dead_letters
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (

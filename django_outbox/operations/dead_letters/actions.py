@@ -1,24 +1,18 @@
-"""List, requeue and discard dead letters."""
+"""The interface for listing, requeueing and discarding dead letters, and what its implementations share."""
 
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import dataclass
+from datetime import datetime
 from time import monotonic
 from typing import Any, Final, Protocol
-from uuid import UUID
 
-from django.db import Error as DatabaseError
 from django.db.models import Count, Max, QuerySet
 
 from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
-from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
-from django_outbox.deliveries import placeholders
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
@@ -27,27 +21,18 @@ from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.logs.text import printable
 from django_outbox.messages import Message, json_fault
-from django_outbox.operations.audit_trail import ATTEMPTED, note_changes
-from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.publishers.registry import configured_brokers
 from django_outbox.transports.dead_letters import (
     DeadLetter,
-    DeadLetterStore,
     Decision,
-    SeveralStores,
     Visit,
 )
 from django_outbox.transports.sizes import OversizedMessage, abridged, refuse_oversized
 
 logger = get_logger("django_outbox.operations.dead_letters")
 
-#: The maximum number of dead letters that are listed for one queue.
-SHOWN: Final = 1_000
-#: How many dead letters of a broker's queue a web request reads to find or change one.
-REACH: Final = 2_000
 #: The number of dead letters on one page, for dead letters that are stored in the database.
 PAGE: Final = 100
 #: The maximum number of (topic, reason) groups that are listed for a queue that is stored in the
@@ -59,15 +44,6 @@ _STAGES: Final = {
     Memory.UNHANDLED: Stage.DEAD,
     Memory.FORGOTTEN: Stage.DEAD,
 }
-
-
-def dead_letters() -> DeadLetterStore:
-    """Return the store that gives access to the dead letters on this service's brokers.
-
-    :raises ImproperlyConfiguredOutbox: If the broker settings are invalid.
-    """
-    stores = {broker.alias: broker.dead_letters() for broker in configured_brokers()}
-    return SeveralStores(stores) if any(stores) else stores[""]
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,146 +140,6 @@ class SearchableStore(Protocol):
         """
 
 
-class BrokerQueues:
-    """Lists, requeues and discards dead letters on brokers, by reading each queue from its start.
-
-    :param suffix: A text that is appended to the name of each queue, such as ``@broker``.
-    :param reach: The most dead letters that are read to find an id or to apply an action. None
-        reads all.
-    """
-
-    def __init__(
-        self, store: DeadLetterStore, *, suffix: str = "", reach: int | None = None
-    ) -> None:
-        self._store, self._suffix, self._reach = store, suffix, reach
-
-    def _own(self, queue: str) -> str:
-        return queue.removesuffix(self._suffix)
-
-    def _inboxes(self, queue: str) -> Inboxes:
-        return Inboxes(self._own(queue), datetime.now(UTC))  # The database may be down.
-
-    def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
-        """Return the dead-letter queues of the named queues, or of all queues if none are named."""
-        return tuple(each + self._suffix for each in self._store.queues([*map(self._own, names)]))
-
-    def count(self, queues: Sequence[str]) -> dict[str, int | None]:
-        """Return the number of dead letters in each queue, or None if it is unknown."""
-        numbers = self._store.count([*map(self._own, queues)])
-        return {queue: numbers[self._own(queue)] for queue in queues}
-
-    def find(
-        self,
-        queue: str,
-        selection: Selection,
-        *,
-        with_bodies: bool = False,
-        asks_inboxes: bool = False,
-    ) -> FoundLetters:
-        """Return the dead letters in the queue that match the selection.
-
-        Only the first ``SHOWN`` dead letters are inspected, unless the selection names message ids.
-        """
-        letters: list[DeadLetter] = []
-        inboxes, answers = self._inboxes(queue), Counter[Memory]()
-
-        def note(letter: DeadLetter) -> Decision:
-            if selection.selects(letter):
-                letters.append(letter if with_bodies else replace(letter, body=b""))
-                answers.update(inboxes.recall([letter]) if asks_inboxes else ())
-            return Decision.KEEP
-
-        most = self._reach if selection.message_ids else SHOWN
-        visit = self._store.visit(self._own(queue), note, most)
-        visit.forgotten, visit.handled = answers[Memory.FORGOTTEN], answers[Memory.HANDLED]
-        numbers = Counter((each.topic, each.reason, each.task) for each in letters)
-        latest = {(each.topic, each.reason, each.task): each.given_up_at for each in letters}
-        groups = tuple(
-            Group(*key, numbers[key], latest[key])
-            for key in sorted(numbers, key=lambda key: (-numbers[key], key))
-        )
-        return FoundLetters(queue, tuple(letters), visit, groups, len(letters))
-
-    def change(
-        self,
-        queue: str,
-        selection: Selection,
-        decision: Decision,
-        *,
-        reason: str = "",
-        progress: Callable[[int], object] = lambda seen: None,
-        seconds: float | None = None,
-        include: Include | None = None,
-    ) -> Visit:
-        """Requeue or discard the matching dead letters, as ``decision`` says, and return the counts.
-
-        The totals are logged. If the selection names message ids, each dead letter is logged too.
-        ``seconds`` is ignored.
-        """
-        seen, decided = 0, list[tuple[UUID, str]]()
-        inboxes, skipped = self._inboxes(queue), Counter[Memory]()
-        unsent = unsent_of(selection, include) if decision is Decision.REQUEUE else []
-        restores = decision is Decision.DISCARD
-        handled: list[placeholders.Letter] = []
-        of_reader: list[placeholders.Letter] = []
-
-        def decide(letter: DeadLetter) -> Decision:
-            nonlocal seen, restores
-            seen += 1
-            progress(seen)
-            if not selection.selects(letter):
-                return Decision.KEEP
-            if unsent and (memory := inboxes.recall([letter])[0]) in unsent:
-                skipped[memory] += 1
-                handled.extend(inboxes.of_reader([letter] if memory is Memory.HANDLED else []))
-                return Decision.DISCARD if memory is Memory.HANDLED else Decision.KEEP
-            if restores:
-                try:
-                    inboxes.restore_successes([letter])
-                except Exception:  # A broker's dead letters can be discarded without a database.
-                    restores = False
-            decided.append((letter.id, queue))
-            of_reader.extend(inboxes.of_reader([letter]))
-            if not selection.message_ids:
-                return decision
-            logger.info(
-                "%s in %r: %s%s",
-                letter.id,
-                queue,
-                decision.name.lower(),
-                f" ({reason})" if reason else "",
-                extra={
-                    "event": "dead_letter_action",
-                    "action": decision.name.lower(),
-                    "message_id": str(letter.id),
-                    "topic": letter.topic,
-                    "queue": queue,
-                    "reason": reason,
-                },
-            )
-            return decision
-
-        # A broker does not say which dead letters it has refused, so any of them may be on its way.
-        change = ATTEMPTED if decision is Decision.REQUEUE else ""
-        try:
-            visit = self._store.visit(self._own(queue), decide, self._reach)
-            confirmed = visit.requeued if decision is Decision.REQUEUE else visit.discarded
-            if confirmed == len(decided):
-                change = decision.name.lower()
-        finally:
-            with suppress(DatabaseError):  # A broker works without the database.
-                note_changes(change, decided if change else ())
-                if handled:
-                    placeholders.release(outbox_alias(), handled)
-                if change == "discard" and of_reader:
-                    placeholders.discard(outbox_alias(), of_reader, reason)
-        visit.forgotten = skipped[Memory.FORGOTTEN]
-        if decision is Decision.REQUEUE:
-            visit.handled, visit.discarded = visit.discarded, 0
-        log_change(queue, visit, reason)
-        return visit
-
-
 def unsent_of(selection: Selection, include: Include | None) -> list[Memory]:
     """Return the answers of the inboxes for which a requeue does not send a dead letter."""
     if include is None:
@@ -353,15 +189,18 @@ def chunks_of(
 
     No further chunk is yielded after ``seconds``, or once the caller has set ``visit.interruption``.
     """
-    ordered, began = matching.order_by("id").values_list("id", flat=True), monotonic()
+    ordered = matching.order_by("id").values_list("id", flat=True)
+    began = monotonic()
     while ids := list(ordered.filter(id__gt=visit.last)[:size]):
         is_late = visit.seen and seconds is not None and monotonic() - began > seconds
         if is_late or visit.interruption:
             visit.total += matching.filter(id__gt=visit.last).count()
             return
-        visit.total, visit.seen = visit.total + len(ids), visit.seen + len(ids)
+        visit.total += len(ids)
+        visit.seen += len(ids)
         yield ids
-        visit.last = visit.last if visit.interruption else ids[-1]
+        if not visit.interruption:
+            visit.last = ids[-1]
 
 
 # The results of a change.

@@ -46,6 +46,7 @@ from django_outbox.operations.receivers import (
 )
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
+from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.sizes import abridged
 
 
@@ -83,7 +84,8 @@ class Inboxes:
     """
 
     def __init__(self, queue: str, now: datetime) -> None:
-        self._names, self._now = (queue, queue.partition(":")[2]), now
+        self._names = (queue, queue.partition(":")[2])
+        self._now = now
         self._down: set[Consumer | None] = set()
         self._is_of_celery = queue.startswith(OF_CELERY)
         self._consumers = cache(self._find_consumers)
@@ -153,17 +155,22 @@ class Inboxes:
         return {each.name: each for each in tasks.values()} | tasks
 
     @cached_property
+    def _queues(self) -> list[ConsumedQueue]:
+        """The queues in the settings whose failures go to this dead-letter queue."""
+        return [each for each in broker_queues() if each.dead_letter_queue in self._names]
+
+    @cached_property
     def _listed(self) -> set[str]:
         """The names in the queue's option ``CONSUMERS``."""
-        own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
-        return {name for queue in own for name in queue.consumers}
+        return {name for queue in self._queues for name in queue.consumers}
 
     @cached_property
     def _is_stored(self) -> bool:
         """Whether the durable inbox reads the queue, and so gives an event to every matching consumer."""
         stored = outbox_settings().celery.receive_from
-        own = (each for each in broker_queues() if each.dead_letter_queue in self._names)
-        return self._is_of_celery or (bool(stored) and any(each.name in stored for each in own))
+        return self._is_of_celery or (
+            bool(stored) and any(each.name in stored for each in self._queues)
+        )
 
     def _find_consumers(self, topic: str, task: str) -> tuple[Consumer, ...]:
         if task:

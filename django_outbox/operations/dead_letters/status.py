@@ -39,7 +39,8 @@ class StoredLettersStatus(StatusExtension):
             table = DeadLetterTable(database)
         except ImproperlyConfiguredOutbox, ImportError:  # The system checks report it.
             return stats
-        numbers, flow = dict(stats.dead_letters), stats.flow
+        numbers = dict(stats.dead_letters)
+        flow = stats.flow
         for queue, (number, causes) in _figures(table).items():
             cause = max(causes, key=causes.__getitem__, default="")
             numbers[queue] = (numbers.get(queue) or 0) + number

@@ -10,12 +10,8 @@ from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.models import Destination, DestinationKind
-from django_outbox.operations.dead_letters.actions import (
-    REACH,
-    BrokerQueues,
-    SearchableStore,
-    dead_letters,
-)
+from django_outbox.operations.dead_letters.actions import SearchableStore
+from django_outbox.operations.dead_letters.brokers import REACH, BrokerQueues, dead_letters
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table, uses_table
 from django_outbox.operations.dead_letters.table import DeadLetterTable, has_dead_letters
@@ -72,7 +68,8 @@ class AllDeadLetters:
         is_absent = not with_brokers or (
             needs_no_broker and not any(each.is_configured for each in all_brokers())
         )
-        suffix, reach = ON_BROKER if keeps_in_table() else "", REACH if is_bounded else None
+        suffix = ON_BROKER if keeps_in_table() else ""
+        reach = REACH if is_bounded else None
         self._brokers = (
             None if is_absent else BrokerQueues(dead_letters(), suffix=suffix, reach=reach)
         )

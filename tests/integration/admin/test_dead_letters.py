@@ -35,7 +35,7 @@ def counted(client):
 def test_a_queue_that_is_too_long_to_list_is_confirmed_with_its_length(
     browse, plant, letters, monkeypatch
 ):
-    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.SHOWN", 1)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.brokers.SHOWN", 1)
     client, address = browse("view", "discard"), f"{PAGE}?queue={plant.dead_letter_queue}"
     assert "whole_queue" not in client.get(f"{address}&topic=%23").text
     form = hidden(client.get(address)) | {"whole_queue": "on", "action": "discard"}

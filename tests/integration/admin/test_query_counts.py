@@ -183,11 +183,11 @@ def test_a_short_glance_reaches_each_handled_dead_letter_in_turn(project, monkey
     monkeypatch.setattr(table, "_positions", {})
     asked = []
 
-    def recall(self, queue, inboxes, rows):
+    def recall(self, rows, inboxes):
         asked.extend(rows)
         return {table.Memory.HANDLED: [each.id for each in rows]}
 
-    monkeypatch.setattr(table.DeadLetterTable, "_recall", recall)
+    monkeypatch.setattr(table.TableQueue, "recall", recall)
     handled = list(StoredDeadLetter.objects.filter(topic="c2.placed"))
     for each in handled:
         ProcessedMessage.objects.create(consumer="c2", message_id=each.message_id)

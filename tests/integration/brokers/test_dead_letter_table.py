@@ -29,6 +29,7 @@ from django_outbox.operations.dead_letters import table as dead_letter_table
 from django_outbox.operations.dead_letters.content import raw_in
 from django_outbox.operations.dead_letters.mover import moving_in_background
 from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.dead_letters.table_queue import TableQueue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
@@ -133,14 +134,14 @@ def test_a_message_that_fails_again_before_its_row_is_marked_stays_dead(plant, m
     message = make_message()
     give_up(plant, message)
     move(plant)
-    mark = DeadLetterTable._mark
+    mark = TableQueue._mark
 
     def mark_late(*arguments):
         give_up(plant, message)
         wait_until(lambda: move(plant).moved, "it is moved again")
         return mark(*arguments)
 
-    monkeypatch.setattr(DeadLetterTable, "_mark", mark_late)
+    monkeypatch.setattr(TableQueue, "_mark", mark_late)
     run("--queue", plant.dead_letter_queue, "--requeue", "--all")
     assert statuses() == ["dead"]
 
@@ -167,7 +168,7 @@ def test_an_action_continues_where_its_time_ran_out(plant, monkeypatch):
 
 
 def test_a_letter_that_is_too_large_stays_on_the_broker_and_blocks_no_other(plant, monkeypatch):
-    monkeypatch.setattr(dead_letter_mover, "LARGEST", 1000)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.storing.LARGEST", 1000)
     give_up(plant, make_message(body=f'{{"a": "{"x" * 1000}"}}'), *make_messages(5))
     visit = move(plant)
     assert (visit.moved, visit.refused.total(), rows.count()) == (5, 1, 5)

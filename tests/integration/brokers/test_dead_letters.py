@@ -22,7 +22,7 @@ from django_outbox.consumers import Consumer
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.exceptions import RejectMessage
-from django_outbox.operations.dead_letters.actions import dead_letters
+from django_outbox.operations.dead_letters.brokers import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.transports.dead_letters import Decision
 from tests.support.dead_letters import give_up

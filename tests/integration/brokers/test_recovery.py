@@ -228,7 +228,7 @@ def test_a_dry_run_counts_a_handled_dead_letter_without_ending_it(plant, broken)
 
 
 def test_a_dry_run_says_that_it_has_read_only_the_start_of_a_queue(plant, settings, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.SHOWN", 1)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.brokers.SHOWN", 1)
     settings.OUTBOX = plant.outbox
     give_up(plant, order(), make_message(topic="order.paid"))
     for topic in ("order.placed", "order.paid"):

@@ -29,8 +29,8 @@ from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters import deliveries as dead_deliveries
 from django_outbox.operations.dead_letters.actions import content
 from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
-from django_outbox.operations.dead_letters.mover import _keep
 from django_outbox.operations.dead_letters.queues import DeadLetterQueue
+from django_outbox.operations.dead_letters.storing import keep
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.testing import Outbox
 from django_outbox.transports import wire
@@ -125,9 +125,9 @@ def test_without_a_keyring_a_dead_letter_with_plaintext_stays_on_the_broker(shop
     queue = DeadLetterQueue("", None, f"{QUEUE}.dead")
     taken = [replace(it, letter=replace(it.letter, queue=QUEUE)) for it in map(_taken, deliveries)]
     with override_settings(OUTBOX_ENCRYPTION={}):
-        assert ["keyring" in each for each in _keep(queue, taken)] == [True, True, True, False]
+        assert ["keyring" in each for each in keep(queue, taken)] == [True, True, True, False]
     assert StoredDeadLetter.objects.count() == 1
-    assert not any(_keep(queue, taken))
+    assert not any(keep(queue, taken))
 
 
 LIMIT = 20_000
@@ -239,7 +239,7 @@ def test_without_a_keyring_an_oversized_letter_stays_if_it_may_be_personal(small
     taken = _taken(structured({"name": "Ada", "n": HUGE[:100_000]}))
     taken = replace(taken, letter=replace(taken.letter, queue=QUEUE))
     with override_settings(OUTBOX_ENCRYPTION={}):
-        [refusal] = _keep(DeadLetterQueue("", None, f"{QUEUE}.dead"), [taken])
+        [refusal] = keep(DeadLetterQueue("", None, f"{QUEUE}.dead"), [taken])
     assert ("keyring" in refusal) is is_marked
 
 

@@ -12,7 +12,7 @@ pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, NoQueueOfConsumer
-from django_outbox.operations.dead_letters.actions import dead_letters
+from django_outbox.operations.dead_letters.brokers import dead_letters
 from django_outbox.operations.messages.replay_to_consumer import destination_of
 from django_outbox.publishers.console import ConsolePublisher
 from django_outbox.publishers.registry import receiver_for
