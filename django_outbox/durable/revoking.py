@@ -28,7 +28,7 @@ from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.clock import as_utc, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.recovery.rules import Verb, may
-from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED
+from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED, revoke_counts
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.durable.calls.side_connection import cannot_connect, on_side_connection
 from django_outbox.durable.calls.writing import (
@@ -175,7 +175,9 @@ def _lock(
     requeued_at = delivery.requeued_at if delivery else None
     if message and message.payload.get(REVOKE_LIFTED):
         requeued_at = requeued_at or message.requeued_at
-    return None if revoked_at and requeued_at and as_utc(requeued_at) >= revoked_at else message
+    if revoked_at and not revoke_counts(revoked_at, requeued_at and as_utc(requeued_at)):
+        return None
+    return message
 
 
 def _revoke_heard(

@@ -15,6 +15,7 @@ from kombu import serialization
 from kombu.utils import json
 
 from django_outbox.databases import Database
+from django_outbox.deliveries.recovery.stages import revoke_counts
 from django_outbox.durable.calls.storing import call_text, encrypted_call
 from django_outbox.durable.run import NextCall
 from django_outbox.durable.steps import REVOKED_STEPS
@@ -44,7 +45,8 @@ class CallRow:
         if self._revoked_at is None:
             return False
         deliveries = Delivery.objects.using(self._database.alias).filter(message_id=self._id)
-        return not deliveries.filter(requeued_at__gte=self._revoked_at).exists()
+        requeues = deliveries.values_list("requeued_at", flat=True)
+        return all(revoke_counts(self._revoked_at, each) for each in requeues)
 
     def replace(self, retry: NextCall, attempts: int) -> None:
         """Store the message of a retry, which the attempt with this number has asked for."""

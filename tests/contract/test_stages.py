@@ -5,11 +5,15 @@ from itertools import product
 from uuid import uuid4
 
 import pytest
+from django.db import transaction
 from django.utils import timezone
 
+from django_outbox.databases.claims import Lease
 from django_outbox.databases.columns import DELIVERY_STATUSES, MESSAGE_STATUSES
 from django_outbox.deliveries.recovery.rules import Verb, allows, may
 from django_outbox.deliveries.recovery.stages import Stage, Work, in_stage, stage_of
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.durable.rows import CallRow
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from tests.support.databases import on_every_database, on_every_database_and_mongodb
@@ -71,3 +75,39 @@ def test_deliveries_are_read_alike_in_python_and_in_the_database():
     Delivery.objects.bulk_create(each.delivery for each in works)
     assert set(map(stage_of, works)) == set(Stage)
     assert_agreement(Delivery, works)
+
+
+@on_every_database
+def test_every_reader_counts_only_a_revoke_after_the_last_requeue(database):
+    ledger = Destination.objects.create(name="ledger")
+    tick = timedelta(microseconds=1)
+    revoked = set()
+    works = []
+    for revoked_at, requeued_at, counts in [
+        (None, None, False),
+        (None, REVOKED_AT, False),
+        (REVOKED_AT, None, True),
+        (REVOKED_AT, REVOKED_AT - tick, True),
+        (REVOKED_AT, REVOKED_AT, False),
+        (REVOKED_AT, REVOKED_AT + tick, False),
+    ]:
+        same = {"message_id": uuid4(), "topic": CALL["topic"]}
+        message = OutboxMessage.objects.create(
+            **same, kind=CALL["kind"], payload={}, revoked_at=revoked_at
+        )
+        delivery = Delivery.objects.create(**same, destination=ledger, requeued_at=requeued_at)
+        works.append(Work(message, delivery))
+        if counts:
+            revoked.add(message.message_id)
+
+    assert {it.message.message_id for it in works if stage_of(it) is Stage.WITHDRAWN} == revoked
+    withdrawn = Delivery.objects.filter(in_stage(Delivery, Stage.WITHDRAWN))
+    assert set(withdrawn.values_list("message_id", flat=True)) == revoked
+    with transaction.atomic():
+        ids = [each.message.message_id for each in works]
+        assert {each for each in ids if CallRow(database, each).is_revoked()} == revoked
+    store = store_for()
+    [lane] = store.survey("consumer", ["ledger"]).lanes
+    claimed = store.claim(lane, 10, 10**6, Lease.new(timedelta(hours=1), "test"))
+    assert len(claimed) == len(works)
+    assert {each.message.id for each in claimed if each.is_revoked} == revoked

@@ -87,10 +87,17 @@ def _is_leased(work: Work) -> bool:
     return end is not None and (work.now is None or end > work.now)
 
 
-def _is_revoked(work: Work) -> bool:
-    revoked_at = work.message.revoked_at
-    requeued_at = work.delivery.requeued_at if work.delivery else None
+def revoke_counts(revoked_at: datetime | None, requeued_at: datetime | None) -> bool:
+    """Return whether a call was revoked after its last requeue, which lifts any earlier revoke.
+
+    ``_HasRevoke`` and the claim in deliveries/store.py say the same in SQL. A contract test compares them.
+    """
     return revoked_at is not None and (requeued_at is None or requeued_at < revoked_at)
+
+
+def _is_revoked(work: Work) -> bool:
+    requeued_at = work.delivery.requeued_at if work.delivery else None
+    return revoke_counts(work.message.revoked_at, requeued_at)
 
 
 class _HasRevoke(Expression):
