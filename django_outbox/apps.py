@@ -44,7 +44,6 @@ from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind
 from django_outbox.messages.task_kinds import add_task_kind
 from django_outbox.operations.monitoring.extensions import (
     add_condition,
-    add_extension,
     add_optional_extension,
     add_reading,
 )
@@ -123,10 +122,10 @@ class OutboxConfig(AppConfig):
 def _register_operations() -> None:
     """Register what is pruned, what adds to the statistics, and what follows django-tenants."""
     from django_outbox.models import DeadLetterStatus
-    from django_outbox.operations.dead_letters.status import StoredLettersStatus
     from django_outbox.operations.prunable import register_expired
 
-    add_extension(StoredLettersStatus())
+    stored_letters = on_use("operations.dead_letters.status.StoredLettersStatus")
+    add_optional_extension(stored_letters, only_if=lambda: True)  # Only the statistics can tell.
     for status in DeadLetterStatus:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
         register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
