@@ -38,6 +38,7 @@ def celery_queue_of(kind: str, name: str, processes: Sequence[ConsumerSeen]) -> 
         return ""
     if kind == TASK:
         return next((queue for task, queue in _calls() if fitting_topic(task) == name), "")
+    # It is an ordinary Celery task, or a consumer task of an app other than OUTBOX["CELERY"]["APP"].
     reported = (each.queue for each in reports if each.consumer == name)
     return next(reported, "") or called_queues().get(name, "")
 

@@ -63,6 +63,26 @@ def test_the_pause_of_a_queue_or_of_another_services_task_is_refused(target, adv
     assert not Pause.objects.exists()
 
 
+def test_the_pause_of_an_ordinary_task_is_refused_with_the_queue_that_a_worker_reports():
+    report_of_worker("shop.resize")
+    with pytest.raises(CommandError, match="cancel_consumer invoices"):
+        pause("--consumer", "shop.resize")
+
+
+def test_the_pause_of_a_consumer_task_of_a_publishers_own_app_is_refused(settings, monkeypatch):
+    shop = Celery("shop", broker="memory://", set_as_current=False, fixups=[])
+    monkeypatch.setattr(sys.modules[__name__], "shop", shop, raising=False)
+    publisher = {
+        "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
+        "APP": f"{__name__}:app",
+        "QUEUE": "ledger",
+        "TASKS": {"#": "ledger.book"},
+    }
+    settings.OUTBOX = {"CELERY": {"APP": f"{__name__}:shop"}, "PUBLISHERS": {"default": publisher}}
+    with pytest.raises(CommandError, match="cancel_consumer ledger"):
+        pause("--consumer", "books")
+
+
 @pytest.mark.parametrize(
     "target",
     [
