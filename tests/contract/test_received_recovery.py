@@ -27,7 +27,7 @@ from django_outbox.models import (
 from django_outbox.models import paused as state
 from django_outbox.operations import merging
 from django_outbox.operations.archive import _line
-from django_outbox.operations.messages.import_rows import import_rows
+from django_outbox.operations.import_rows import import_rows
 from django_outbox.operations.prune import prune
 from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.producer.cancelling import cancel

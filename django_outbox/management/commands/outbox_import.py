@@ -16,7 +16,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.audit import audited
-from django_outbox.operations.messages.import_rows import check_rows, import_rows
+from django_outbox.operations.import_rows import check_rows, import_rows
 
 
 class Command(OutboxCommand):

@@ -47,8 +47,8 @@ from django_outbox.models import (
     OutboxMessageQuerySet,
     Status,
 )
+from django_outbox.operations.dead_letters.discarded import discarded_letters
 from django_outbox.operations.inbox_retention import Memory, is_in_cache, recall, unseen_retention
-from django_outbox.operations.messages.discarded_letters import discarded_letters
 from django_outbox.operations.messages.received_replays import destinations_of_received
 from django_outbox.operations.receivers import (
     bypasses_deliveries,

@@ -9,8 +9,8 @@ from django.db import transaction
 from django_outbox import Event
 from django_outbox.exceptions import ImportStopped
 from django_outbox.models import AuditEntry, OutboxMessage
-from django_outbox.operations.messages import import_rows as importing
-from django_outbox.operations.messages.import_rows import import_rows
+from django_outbox.operations import import_rows as importing
+from django_outbox.operations.import_rows import import_rows
 from tests.support.databases import (
     on_every_database,
     on_postgresql,
