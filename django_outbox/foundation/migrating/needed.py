@@ -144,6 +144,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.scheduletiming",
         "django_outbox.sentnumber",
         "django_outbox.sentseries",
+        "django_outbox.spareids",
         "django_outbox.startedattempt",
         "django_outbox.storeddeadletter.original_id",
         "django_outbox.storeddeadletter.protects_inbox",
