@@ -7,6 +7,7 @@ the last id. See docs/decisions/admin.md.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -116,6 +117,8 @@ class MessageSearch:
     """Whether they look up the other messages of each message's aggregate."""
     candidates: Sequence[QuerySet[Any, Any]] = ()
     """Queries for primary keys that include those of all wanted rows. They take the place of ``sources``."""
+    most_rows: int = sys.maxsize
+    """Lowers the number of rows that one query scans, and so the number of matches in memory."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
@@ -151,7 +154,7 @@ class MessageSearch:
                 # duplicates.
                 known.update(match.id for match in matches)
                 continue
-            looked_through += ROWS_PER_QUERY
+            looked_through += min(ROWS_PER_QUERY, self.most_rows)
             if self.on_progress is not None:
                 self.on_progress(looked_through)
             if until is not None and monotonic() >= until:
@@ -189,6 +192,8 @@ class MessageSearch:
 
     def _queries(self, *, newest_first: bool) -> Iterator[_CappedQuery]:
         alias = self.wanted.db
+        at_once = min(AT_ONCE, self.most_rows)
+        per_query = min(ROWS_PER_QUERY, self.most_rows)
         if (ids := self._candidate_ids()) is not None:
             ids.sort(reverse=newest_first)
             for start in range(0, max(len(ids), 1), CANDIDATES_PER_QUERY):
@@ -199,8 +204,8 @@ class MessageSearch:
         # Small index ranges are read in full from their start, without id bounds or a direction.
         if self.sources:
             parts = [source.rows.order_by(*source.order, "id") for source in self.sources]
-            are_small = _are_small(alias, parts)
-            small = [rows[:AT_ONCE] for rows, fits in zip(parts, are_small, strict=True) if fits]
+            are_small = _are_small(alias, parts, at_once)
+            small = [rows[:at_once] for rows, fits in zip(parts, are_small, strict=True) if fits]
             if small:
                 yield _CappedQuery(small)
             if len(small) == len(parts):
@@ -215,9 +220,9 @@ class MessageSearch:
         after, before = self.after, self.before
         while True:
             rows = source.rows.filter(_between(after, before)).order_by(*order)
-            end = rows.values_list("id", flat=True)[ROWS_PER_QUERY - 1 : ROWS_PER_QUERY].first()
+            end = rows.values_list("id", flat=True)[per_query - 1 : per_query].first()
             if is_along_index:
-                yield _CappedQuery([rows[:ROWS_PER_QUERY]], end=end)
+                yield _CappedQuery([rows[:per_query]], end=end)
             elif end is None:
                 yield _CappedQuery(bounds=_between(after, before))
             else:
@@ -234,9 +239,9 @@ def _between(after: int, before: int | None) -> Q:
     return bounds if before is None else bounds & Q(id__lt=before)
 
 
-def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]:
-    """Return, for each queryset, whether it has at most ``AT_ONCE`` rows."""
-    behind = [ScalarQuery(rows.values("id")[AT_ONCE : AT_ONCE + 1]) for rows in parts]
+def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet], most: int) -> list[bool]:
+    """Return, for each queryset, whether it has no more than ``most`` rows."""
+    behind = [ScalarQuery(rows.values("id")[most : most + 1]) for rows in parts]
     _now, *numbers = database_for(alias).scalars(behind)
     return [number == 0 for number in numbers]
 

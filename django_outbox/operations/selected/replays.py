@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.db.models import Q
 
@@ -32,6 +32,9 @@ from django_outbox.operations.receivers import sharing_a_queue
 from django_outbox.operations.selected.audience import Place, Resend
 from django_outbox.operations.selected.base import Consent, OnProgress
 from django_outbox.operations.selected.outbox import SelectedMessages
+
+#: A replay may select a whole outbox, and keeps no more than this number of its matches in memory.
+_MOST_ROWS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,10 +124,10 @@ def select_replay(
     if receiver:
         takes, warnings = _for_receiver(selection, receiver)
     if consent.forgotten is Include.NONE and not (receiver and is_registered(receiver.name)):
-        ageing = selection.search(takes, is_ageing()).batches()
+        ageing = replace(selection.search(takes, is_ageing()), most_rows=_MOST_ROWS).batches()
         if warning := ageing_warning(it.topic for batch in ageing for it in batch.matches):
             warnings.append(warning)
-    search = selection.search(takes, on_progress=on_scanned)
+    search = replace(selection.search(takes, on_progress=on_scanned), most_rows=_MOST_ROWS)
     if receiver:
         return SelectedForConsumer(REPLAY, search, consent, receiver), warnings
     return SelectedMessages(REPLAY, search, consent), warnings
