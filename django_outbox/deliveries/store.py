@@ -25,7 +25,7 @@ from django_outbox.databases.clock import as_aware, as_microseconds, as_moment, 
 from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle, Place
-from django_outbox.deliveries.table import FREE, UNPAUSED
+from django_outbox.deliveries.table import FREE, UNPAUSED, union
 from django_outbox.messages import HIGHEST_PRIORITY, Message
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.received import as_stored
@@ -277,8 +277,6 @@ WHERE {UNPAUSED} AND destination_id = %s AND queue IN ({{queues}}) ORDER BY id +
 """
 #: The number of calls at the front of a lane that a search inspects.
 FRONT_CALLS: Final = 400
-#: The maximum number of SELECT statements in one UNION. SQLite allows 500.
-_UNION_PARTS: Final = 200
 
 
 class DeliveryStore(Lifecycle):
@@ -342,7 +340,7 @@ class DeliveryStore(Lifecycle):
         seen_priorities: set[tuple[int, str, int]] = set()
         queries = [(first_lane, [destination_id]) for destination_id in destinations]
         while queries:
-            rows = _union(cursor, queries)
+            rows = union(cursor, queries)
             queries = []
             for destination_id, queue, niceness, task, due_in, limited in rows:
                 name, waits = destinations[destination_id]
@@ -488,7 +486,7 @@ class DeliveryStore(Lifecycle):
                     (self._sql(_FIRST_BETWEEN, wanted=wanted), [position, *gap, lane.name])
                 )
         with self.database.connection.cursor() as cursor:
-            rows = _union(cursor, queries)
+            rows = union(cursor, queries)
         found = []
         now = 0
         for position, niceness, due_in, limited, since in rows:
@@ -529,7 +527,7 @@ class DeliveryStore(Lifecycle):
             while True:
                 blocked = defaultdict[int, list[int]](list)
                 queries = [(sql, [destination_id, key, before, rows]) for key in unread]
-                for key, pk in _union(cursor, queries):
+                for key, pk in union(cursor, queries):
                     blocked[key].append(pk)
                     found[key].add(pk)
                 later = self._from_first_later(found, message_pks)
@@ -676,7 +674,7 @@ class DeliveryStore(Lifecycle):
                     for destination_id, key in keys
                     if key not in blocked
                 ]
-                successors = sorted(_union(cursor, queries))
+                successors = sorted(union(cursor, queries))
                 free = [(pk, row_size) for pk, row_size, _key, is_free in successors if is_free]
                 wanted = first_within(free, size)
                 locked: set[int] = set()
@@ -788,17 +786,6 @@ def delivered_message(columns: Sequence[Any], *, attempt: int) -> Message | None
     row = (0, attempt, 0, None, None, None, 0, *columns[:shared])
     [claimed] = claimed_rows([row])
     return as_stored(claimed.message, *columns[shared:-1])
-
-
-def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:
-    """Run the SELECT statements in as few round trips as possible, and return all their rows."""
-    rows: list[Any] = []
-    for start in range(0, len(parts), _UNION_PARTS):
-        chunk = parts[start : start + _UNION_PARTS]
-        params = [value for _, values in chunk for value in values]
-        cursor.execute(" UNION ALL ".join(sql for sql, _ in chunk), params)
-        rows += cursor.fetchall()
-    return rows
 
 
 def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> list[int]:
