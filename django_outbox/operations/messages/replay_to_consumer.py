@@ -54,7 +54,7 @@ from django_outbox.models import Delivery, DestinationKind, OutboxMessageQuerySe
 from django_outbox.models import Destination as StoredDestination
 from django_outbox.operations.audit_trail import FORCED, RESENT, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
-from django_outbox.operations.messages.deliveries import recall_successes
+from django_outbox.operations.messages.deliveries import keeping_first_runs, recall_successes
 from django_outbox.operations.messages.external_requests import set_repeats_due
 from django_outbox.operations.messages.forgotten import (
     Include,
@@ -455,18 +455,19 @@ def replay_to_consumer(
                     late = passed_at(name, queue, wanted_ids, rerun, is_new=is_new)
                     wanted = [message for message in wanted if message.id not in late]
                     passed += len(late)
-                if forced is not None:
-                    set_repeats_due(forced, wanted, is_due=repeat_requests)
-                    _forget(forced, wanted)
-                own = [message for message in wanted if message.id not in received]
-                if (
-                    Kind.RECEIVED not in kinds
-                ):  # A broker can lose them, and no row shows this replay.
-                    note_changes(RESENT, [(message.id, name) for message in own])
-                _send(destination, own, sent)
-                sent += len(own)
-                if stored := [message for message in wanted if message.id in received]:
-                    sent += len(_renew(name, stored))
+                with keeping_first_runs(forced, wanted):
+                    if forced is not None:
+                        set_repeats_due(forced, wanted, is_due=repeat_requests)
+                        _forget(forced, wanted)
+                    own = [message for message in wanted if message.id not in received]
+                    if (
+                        Kind.RECEIVED not in kinds
+                    ):  # A broker can lose them, and no row shows this replay.
+                        note_changes(RESENT, [(message.id, name) for message in own])
+                    _send(destination, own, sent)
+                    sent += len(own)
+                    if stored := [message for message in wanted if message.id in received]:
+                        sent += len(_renew(name, stored))
                 not_taken += len(found) - len(taken)
                 forgotten += sum(each.id in unsent.forgotten for each in taken)
                 discarded += sum(each.id in unsent.discarded for each in taken)

@@ -122,6 +122,14 @@ def test_the_first_run_stays_in_the_timeline_after_a_forced_replay(client, shipp
     assert not times_of(page, "Skipped: warehouse")
 
 
+def test_a_forced_replay_does_not_take_a_skipped_one_for_the_first_run(client, shipped):
+    first = ProcessedMessage.objects.get().processed_at
+    replay(shipped)
+    consume()
+    replay(shipped, "--consumer", "warehouse", "--force")
+    assert times_of(page_of(client, shipped), "Handled: warehouse") == [first]
+
+
 @pytest.mark.parametrize("options", [(), ("--consumer", "warehouse", "--force")])
 def test_the_discard_of_a_replay_does_not_deny_the_first_run(client, shipped, options):
     replay(shipped, *options)
