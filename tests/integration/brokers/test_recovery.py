@@ -443,6 +443,7 @@ def test_discarding_a_forced_replay_keeps_the_first_success(plant, broken, is_mo
     broken.add("mail")
     run("replay", "--all", "--consumer", "mail", "--force")
     fail(plant) if is_moved else work(plant)
+    assert "Will not run" not in run("dead_letters", "--discard", "--all", "--dry-run")
     assert "Discarded 1 " in run("dead_letters", "--discard", "--all", "--reason", "mistake")
     broken.clear()
     assert replayed(plant, "--all") == 1
