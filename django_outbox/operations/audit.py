@@ -71,6 +71,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "persons.erase": _("Erase persons"),
     "persons.export": _("Export a person's data"),
     "keys.export": _("Export a topic's key"),
+    "keys.forget": _("Forget a receiver of keys"),
     "keys.destroy": _("Destroy a key"),
     "keys.decrypt": _("Decrypt a column"),
     "keys.reencrypt": _("Re-encrypt stored values"),
