@@ -114,8 +114,8 @@ class DuplicateMessageId(RefusedMessage):
     def __init__(self, topic: str, message_id: UUID, *, is_received: bool = False) -> None:
         if is_received:
             reason = (
-                f"{message_id} is the id of an event that was received from another service. Derive"
-                ' another id from it, as in uuid.uuid5(message.id, "reply").'
+                f"{message_id} is the id of an event that was received from another service. Use"
+                " another id, or answer the event with reply()."
             )
         else:
             reason = (
@@ -284,9 +284,10 @@ class ConflictingEvent(RejectMessage):
     def __init__(self, topic: str, message_id: UUID, difference: str) -> None:
         super().__init__(
             f"The event {topic!r} was not enqueued, because its id {message_id} belongs to a stored event"
-            f" with another {difference}. If it is a correction or another event, derive message_id from"
-            f" the {difference} too. If the stored event is enough, as when only the current time differs,"
-            ' remove on_conflict="ignore" and catch DuplicateMessageId. Then requeue this message.'
+            f" with another {difference}. If it is a corrected reply, send it with reply(). If it is"
+            " another event, give it another id. If the stored event is enough, as when only the current"
+            ' time differs, remove on_conflict="ignore" and catch DuplicateMessageId. Then requeue this'
+            " message."
         )
 
 
@@ -299,9 +300,8 @@ class ReplacedEvent(RejectMessage):
     def __init__(self, topic: str, message_id: UUID) -> None:
         super().__init__(
             f"The event {topic!r} was skipped, because its id {message_id} is that of an earlier reply."
-            " Another reply to this message has been sent since, which the receivers would keep. To send"
-            " it again, add a revision number to the text from which you derive message_id. Then requeue"
-            " this message."
+            " Another reply to this message has been sent since, which the receivers would keep. Send it"
+            " with reply() instead of enqueue(). Then requeue this message."
         )
 
 
