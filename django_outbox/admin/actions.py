@@ -481,9 +481,10 @@ class MessageFlow(Flow[Chosen]):
         rows = self.admin.get_queryset(self.request).filter(pk__in=matching)
         replays = set(_replays(rows).values_list("message_id", flat=True))
         first = apply(rows, record=lambda done: step.record(done.changed))
-        reached = reach.deliveries(rows)
+        allowed = Q()
         if reach.action is RESTORE and (shown_at := _shown_at(step.plan)):
-            reached = reached.exclude(is_newer_discard(shown_at, reached.db))
+            allowed = ~is_newer_discard(shown_at, rows.db)
+        reached = reach.deliveries(rows).filter(allowed)
         deliveries = SelectedDeliveries(reach.action, reached, consent)
         message_ids = dict(deliveries.changeable().values_list("id", "message_id"))
         forgotten = len(set(deliveries.forgotten().values_list("message_id", flat=True)))
@@ -494,7 +495,9 @@ class MessageFlow(Flow[Chosen]):
             others = max(first.others - changed - forgotten, 0)
             record(Changed(changed, first.in_flight, others, first.forgotten + forgotten))
 
-        deliveries.change(list(message_ids), reason, record_as_messages)
+        # With a second list of ids, PostgreSQL would search its index once for each pair of them.
+        unlisted = replace(deliveries, rows=Delivery.objects.using(rows.db).filter(allowed))
+        unlisted.change(list(message_ids), reason, record_as_messages)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL path of the task or the message list from which this action was started."""

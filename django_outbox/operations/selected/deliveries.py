@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
@@ -11,7 +11,7 @@ from uuid import UUID
 from django.db.models import Count, Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Substr
 
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries import conditions
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Destination, Status
@@ -124,7 +124,7 @@ class SelectedDeliveries:
     def apply(self, reason: str, progress: OnProgress) -> Changed:
         """Change the deliveries, with one transaction for each chunk."""
         changed = 0
-        for ids in id_chunks(self.changeable()):
+        for ids in self._id_chunks():
             changed += self.change(ids, reason).changed
             progress(changed, changed)
         return Changed(changed) + self._skipped()
@@ -165,6 +165,15 @@ class SelectedDeliveries:
         done = store.database.retrying(change)
         store.unblock_after(Delivery.objects.filter(id__in=ids))
         return done
+
+    def _id_chunks(self) -> Iterator[list[int]]:
+        chunks = id_chunks(self.changeable())
+        while True:
+            with database_for(self.rows.db).reading_many():
+                ids = next(chunks, None)
+            if ids is None:
+                return
+            yield ids
 
     def _accepted(self) -> QuerySet[Delivery]:
         return self.applicable().exclude(self.consent.leaves_out(self.action.verb))

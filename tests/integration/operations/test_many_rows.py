@@ -5,6 +5,7 @@ from collections import Counter
 from io import StringIO
 
 import pytest
+from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -77,7 +78,22 @@ def test_a_consumers_rows_are_not_sorted_again_for_each_chunk(action):
 
 
 @on_postgresql
-@pytest.mark.parametrize("scope", ["", "--consumer billing --dry-run"])
+def test_the_admin_gives_no_statement_two_lists_of_deliveries(client):
+    """PostgreSQL 15 would search the index once for each pair of ids, and compile the statement."""
+    handled(3)
+    Delivery.objects.update(status="dead")
+    client.force_login(User.objects.create_superuser("operator"))
+    address = "/admin/django_outbox/outboxmessage/act/discard/"
+    page = client.post(address, {"filters": "?state=dead"})
+    form = {**dict(page.context["chosen"].fields()), "confirmed": "1", "reason": "Obsolete"}
+    with explained() as statements:
+        client.post(address, form)
+    assert Delivery.objects.discarded().count() == 3
+    assert max(each.sql.count('"django_outbox_delivery"."id" IN (') for each in statements) == 1
+
+
+@on_postgresql
+@pytest.mark.parametrize("scope", ["", "--consumer billing --dry-run", "--consumer billing"])
 def test_a_command_reads_a_backlog_without_compiling_the_query(scope):
     """With a backlog of 10,000, JIT takes ten times as long as the query."""
     handled(3)
