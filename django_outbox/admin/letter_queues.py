@@ -60,11 +60,10 @@ from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
     Group,
     SearchableStore,
-    content,
-    read,
     shortfall,
 )
 from django_outbox.operations.dead_letters.queues import ON_BROKER
+from django_outbox.operations.dead_letters.reading import content, read
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.changes import Changed
 from django_outbox.operations.messages.forgotten import Include

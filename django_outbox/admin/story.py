@@ -29,7 +29,7 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.foundation.logs.names import shown_name
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.dead_letters.actions import outline
+from django_outbox.operations.dead_letters.reading import outline
 from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.messages.states import MessageState, listed_state
 from django_outbox.operations.messages.story import Receiver, Story

@@ -17,7 +17,8 @@ from django_outbox.models import Delivery
 from django_outbox.operations.audit import entries
 from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.dead_letters import placeholders
-from django_outbox.operations.dead_letters.actions import FoundLetters, content
+from django_outbox.operations.dead_letters.actions import FoundLetters
+from django_outbox.operations.dead_letters.reading import content
 from django_outbox.operations.messages.faults import FaultGroup, summarised
 from django_outbox.operations.messages.selection import Selection, every_message
 from django_outbox.operations.monitoring.blocking import among_deliveries

@@ -8,5 +8,6 @@ A dead letter is in one of three places. Each implements the interface in action
   mover.py takes from a broker. Rows from 0.10.0 can also hold the messages of failed Celery tasks.
 - In a broker's dead-letter queue, for ``outbox_consume`` and for what the reader of ``RECEIVE_FROM`` refuses: brokers.py.
 
+reading.py finds the event in a dead letter, and inboxes.py asks whether its consumers have handled it since.
 A message that a relay could not publish is no dead letter. It is dead in the outbox, which ``operations/messages/`` serves.
 """

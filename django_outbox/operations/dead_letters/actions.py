@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -11,16 +10,11 @@ from typing import Any, Final, Protocol
 
 from django.db.models import Count, Max, QuerySet
 
-from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
 from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
-from django_outbox.event_types.sealing import hide_arguments, masked_payload
-from django_outbox.exceptions import MalformedMessage
 from django_outbox.foundation.logs import message_count_text
 from django_outbox.foundation.logs.safety import get_logger
-from django_outbox.foundation.logs.text import printable
-from django_outbox.messages import Message, json_fault
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection
@@ -29,7 +23,6 @@ from django_outbox.transports.dead_letters import (
     Decision,
     Visit,
 )
-from django_outbox.transports.sizes import OversizedMessage, abridged, refuse_oversized
 
 logger = get_logger("django_outbox.operations.dead_letters")
 
@@ -255,56 +248,3 @@ def shortfall(queue: str, visit: Visit) -> str:
         f"{message_count_text(number)} could not be requeued and remained in {queue!r}: {reason}."
         for reason, number in visit.refused.items()
     )
-
-
-# The content of a dead letter.
-
-
-def read(letter: DeadLetter) -> Message:
-    """Return the event in a dead letter, including an event that was sent as a Celery task.
-
-    :raises MalformedMessage: If the dead letter does not contain a valid event, or is too large to be parsed.
-    """
-    if not letter.is_delivery:  # A webhook or a durable call has a size limit of its own.
-        refuse_oversized(letter.headers, letter.body)
-    return event_in(letter, letter.body)
-
-
-def outline(letter: DeadLetter) -> Message:
-    """Do what ``read()`` does for a caller that needs no payload. This accepts a dead letter of any size."""
-    return event_in(letter, abridged(letter.headers, letter.body))
-
-
-def event_in(letter: DeadLetter, body: bytes) -> Message:
-    """Parse this body of the dead letter whatever its size, or raise ``MalformedMessage``."""
-    if is_task_message(letter.headers):
-        return from_task_message(letter.headers, body, letter.topic)
-    return letter.decode(body)
-
-
-def _masked(message: Message) -> str:
-    """Return the payload as indented JSON, with its personal fields masked."""
-    __traceback_hide__ = True
-    payload = masked_payload(message.topic, message.payload)
-    return json.dumps(payload, indent=2, ensure_ascii=False)
-
-
-def content(letter: DeadLetter, show: Callable[[Message], str] = _masked) -> str:
-    """Return the dead letter's event formatted by ``show``, or the reason it cannot be shown.
-
-    By default, the text is the payload as JSON with its personal fields masked.
-    """
-    __traceback_hide__ = True
-    try:
-        message = read(letter)
-        hide_arguments(message.topic, message.payload)
-        return show(message)
-    except OversizedMessage as error:
-        return f"Not shown, because the {error}."
-    except (MalformedMessage, ValueError, RecursionError) as error:
-        why = str(error) if isinstance(error, MalformedMessage) else f"body {json_fault(error)}"
-        size = f"{len(letter.body):,} bytes"
-        return (
-            f"{size}, not shown because the content is not a valid event and its personal"
-            f" data cannot be masked ({printable(why)})."
-        )

@@ -11,9 +11,9 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message, read_json
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
-from django_outbox.operations.dead_letters.actions import event_in
 from django_outbox.operations.dead_letters.content import content_of, raw_in
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
+from django_outbox.operations.dead_letters.reading import event_in
 from django_outbox.producer.validation import write_json
 from django_outbox.transports.dead_letters import DeadLetter, LetterOrigin, RawLetter
 

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 
-from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
+from django_outbox.brokers.celery.events.format import is_task_message
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import NO_CONSUMER, failures_of
@@ -31,12 +31,12 @@ from django_outbox.consumers.inbox import (
 )
 from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
 from django_outbox.deliveries.placeholders import Letter
-from django_outbox.exceptions import MalformedMessage
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among
 from django_outbox.operations.dead_letters.queues import OF_CELERY
+from django_outbox.operations.dead_letters.reading import message_in
 from django_outbox.operations.inbox_retention import Memory, follows_dead_letters, recall
 from django_outbox.operations.receivers import (
     broker_queues,
@@ -47,7 +47,6 @@ from django_outbox.operations.receivers import (
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
 from django_outbox.transports.queues import ConsumedQueue
-from django_outbox.transports.sizes import abridged
 
 
 class _Failure(Protocol):
@@ -58,23 +57,6 @@ class _Failure(Protocol):
 
     @property
     def task(self) -> str: ...
-
-
-def message_in(letter: DeadLetter) -> Message:
-    """Return the message as an inbox identifies it, with the earliest time at which it is known to exist."""
-    __traceback_hide__ = True
-    body = abridged(letter.headers, letter.body)
-    try:
-        if letter.task:
-            headers = {"ce-id": str(letter.id), **letter.headers}
-            message = from_task_message(headers, body, letter.task)
-        else:
-            message = letter.decode(body)
-    except MalformedMessage, ValueError, RecursionError:
-        # Its consumer may have its own decoder or serializer.
-        message = Message(id=letter.id, event_id=str(letter.id), topic=letter.topic, body="")
-    times = filter(None, (message.created_at, letter.given_up_at))
-    return replace(message, created_at=min(times, default=None))
 
 
 class Inboxes:

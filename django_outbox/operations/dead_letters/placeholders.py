@@ -11,8 +11,8 @@ from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import placeholders
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessage, StoredDeadLetter
-from django_outbox.operations.dead_letters.actions import outline
 from django_outbox.operations.dead_letters.events import stored_letters
+from django_outbox.operations.dead_letters.reading import outline
 
 
 def aggregates_of(deliveries: QuerySet[Delivery]) -> dict[UUID, str]:

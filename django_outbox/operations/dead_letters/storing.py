@@ -19,8 +19,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F
 
-from django_outbox.brokers.celery.events.format import from_task_message
-from django_outbox.causes import CAUSE_LENGTH, Cause
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
@@ -28,25 +27,22 @@ from django_outbox.databases.features import size_limit
 from django_outbox.databases.rows import sized_chunks
 from django_outbox.deliveries.gaps import edit_series, note_arrived
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.event_types.plaintext import has_marked_fields, plaintext_fields
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.text import printable, storable_text
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.foundation.orm.tenancy import UnknownTenant, configured
 from django_outbox.messages import original_id
-from django_outbox.messages.amqp import named_task
 from django_outbox.messages.counts import counts_in
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.models.encrypted_json import verify_key
-from django_outbox.operations.dead_letters.actions import event_in, outline
 from django_outbox.operations.dead_letters.content import content_of
-from django_outbox.operations.dead_letters.inboxes import message_in
 from django_outbox.operations.dead_letters.queues import (
     OF_CELERY,
     DeadLetterQueue,
     celery_queue,
 )
+from django_outbox.operations.dead_letters.reading import has_plaintext, message_in, outline
 from django_outbox.operations.inbox_retention import is_old, returnable_letters
 from django_outbox.parts import has_keyring
 from django_outbox.tenants import TENANT_HEADER, tenant_of
@@ -56,7 +52,6 @@ from django_outbox.transports.dead_letters import (
     TakenLetter,
     dead_letter_queue_of,
 )
-from django_outbox.transports.sizes import abridged
 
 #: The size in bytes of the largest message that is moved, and of the messages in one INSERT. Encoding
 #: nearly doubles it, and MariaDB and MongoDB accept 16 MiB.
@@ -153,27 +148,9 @@ def _refusal(queue: DeadLetterQueue, taken: TakenLetter) -> str:
         return f"larger than {LARGEST:,} bytes"
     is_of_inbox = taken.letter.queue in outbox_settings().celery.receive_from
     is_of_inbox |= queue.alias.startswith(OF_CELERY)
-    if is_of_inbox and not has_keyring() and _has_plaintext(taken.letter):
+    if is_of_inbox and not has_keyring() and has_plaintext(taken.letter):
         return _NEEDS_KEYRING
     return ""
-
-
-def _has_plaintext(letter: DeadLetter) -> bool:
-    __traceback_hide__ = True
-    if letter.cause == Cause.INVALID:  # The reader gives this cause only for such a field.
-        return True
-    headers = letter.headers
-    body = abridged(headers, letter.body)
-    try:
-        if named_task(headers) and "id" in headers:  # Another program's call has no header ce-id.
-            message = from_task_message(headers, body, letter.topic, str(headers["id"]))
-        else:
-            message = event_in(letter, body)
-        if body != letter.body:  # The payload is too large to be searched.
-            return has_marked_fields(message.topic, message.schema_version)
-        return any(plaintext_fields(message.topic, message.schema_version, message.payload))
-    except MalformedMessage, ValueError, RecursionError:
-        return False
 
 
 @contextmanager

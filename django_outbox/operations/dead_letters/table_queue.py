@@ -21,15 +21,13 @@ from django_outbox.foundation.logs.text import storable_text
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.audit_trail import forced_among, note_changes
-from django_outbox.operations.dead_letters.actions import (
-    outline,
-)
 from django_outbox.operations.dead_letters.content import raw_in
 from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.dead_letters.queues import (
     OF_CELERY,
     DeadLetterQueue,
 )
+from django_outbox.operations.dead_letters.reading import outline
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.tenants import TenantRefused, bound_to_outbox, refuse_misplaced

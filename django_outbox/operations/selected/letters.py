@@ -18,8 +18,9 @@ from django_outbox.operations.dead_letters.actions import (
     unsent_of,
 )
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
-from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER
+from django_outbox.operations.dead_letters.inboxes import Inboxes
+from django_outbox.operations.dead_letters.queues import without_place
+from django_outbox.operations.dead_letters.reading import message_in
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.changes import DISCARD, Action, Changed
 from django_outbox.operations.messages.forgotten import Include
@@ -58,7 +59,7 @@ class SelectedLetters:
         requeued = defaultdict[str, set[UUID]](set)
         found = []
         for queue in sorted(queues, key=stores.is_on_broker):
-            shared = requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
+            shared = requeued[without_place(queue)]
             found.append(cls(action, stores.store_of(queue), queue, selection, consent, shared))
         return found
 
@@ -125,7 +126,7 @@ class SelectedLetters:
 
     def _add_consumers(self, audience: Audience, found: FoundLetters, *, is_all: bool) -> None:
         """Add the consumers. They are counted only if ``found`` lists exactly what the action changes."""
-        queue = self.queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)
+        queue = without_place(self.queue)
         consumers_of = Inboxes(queue, datetime.now(UTC)).likely_consumers
         if self.action is DISCARD:
             ids = [each.id for each in found.letters]

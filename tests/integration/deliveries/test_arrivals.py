@@ -27,9 +27,9 @@ from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import Delivery, OutboxMessage, StoredDeadLetter
 from django_outbox.operations.dead_letters import deliveries as dead_deliveries
-from django_outbox.operations.dead_letters.actions import content
-from django_outbox.operations.dead_letters.inboxes import Inboxes, message_in
+from django_outbox.operations.dead_letters.inboxes import Inboxes
 from django_outbox.operations.dead_letters.queues import DeadLetterQueue
+from django_outbox.operations.dead_letters.reading import content, message_in
 from django_outbox.operations.dead_letters.storing import keep
 from django_outbox.operations.inbox_retention import Memory
 from django_outbox.testing import Outbox

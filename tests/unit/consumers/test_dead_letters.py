@@ -9,7 +9,7 @@ import pytest
 from django_outbox.brokers.rabbitmq.dead_letters import limit_in_force
 from django_outbox.brokers.rabbitmq.topology import NO_LIMIT
 from django_outbox.messages.amqp import from_amqp
-from django_outbox.operations.dead_letters.actions import content
+from django_outbox.operations.dead_letters.reading import content
 from django_outbox.transports.dead_letters import letter_of
 
 
