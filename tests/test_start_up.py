@@ -236,7 +236,7 @@ ERASURE_HOOKS = ours("encryption.erasure")
 DURABLE_CHECKS = ours("durable durable.checks")
 #: How many of our modules that project may load. Each number is about a tenth above what it does load.
 #: Before you raise one, look for an import that pulls in more than it needs.
-MOST_MODULES = {"start-up": 196, "checks": 260, "enqueuing": 249}
+MOST_MODULES = {"start-up": 195, "checks": 260, "enqueuing": 246}
 
 
 @pytest.fixture

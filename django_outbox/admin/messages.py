@@ -22,7 +22,6 @@ from django_outbox.admin import menu, rows
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages.states import SUCCEEDED
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
@@ -135,6 +134,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
         """Return the actions. A replay concerns all consumers, so a tab that lists only some has none."""
         from django_outbox.admin.lists import selection_in
+        from django_outbox.operations.messages.states import SUCCEEDED
 
         # Django 6.1 has added the second parameter, and looks for its name.
         location = {} if action_location is None else {"action_location": action_location}

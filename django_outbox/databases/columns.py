@@ -1,4 +1,4 @@
-"""The types of columns: a message's status, and model fields that adapt to each database.
+"""The types of columns: a message's status, the reason for a discard, and model fields that adapt to each database.
 
 Migrations import this module, so do not move it.
 """
@@ -6,7 +6,7 @@ Migrations import this module, so do not move it.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, CharField, JSONField, TextChoices, TextField
@@ -160,3 +160,23 @@ class ExactJSONField(JSONField):
     def deconstruct(self) -> Any:
         name, _path, args, kwargs = super().deconstruct()
         return name, "django.db.models.JSONField", args, kwargs
+
+
+# The reason that an operator gives for discarding a message or a delivery.
+
+#: The maximum number of characters in ``discard_reason``.
+_REASON_LENGTH: Final = 500
+#: What precedes the reason wherever it is shown beside an error.
+DISCARD_LABEL: Final = "discarded: "
+
+
+def stored_reason(reason: str) -> str | None:
+    """Return the value for ``discard_reason``, which is one line, or None if the reason is blank."""
+    return " ".join(reason.split())[:_REASON_LENGTH] or None
+
+
+def with_reason(error: str, reason: str | None) -> str:
+    """Return a row's ``last_error`` for people, followed by its ``discard_reason`` on a line of its own."""
+    if not reason:
+        return error
+    return f"{error}\n{DISCARD_LABEL}{reason}" if error else f"{DISCARD_LABEL}{reason}"

@@ -48,8 +48,7 @@ from django.db.models.functions import Least
 
 from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import LastAttempt, Status
-from django_outbox.databases.discards import stored_reason
+from django_outbox.databases.columns import LastAttempt, Status, stored_reason
 from django_outbox.databases.parking import IS_DUE_LATER
 from django_outbox.foundation.logs.text import storable_text
 from django_outbox.messages.batches import Dead, Expired, Published, Released, Retry, Settlement

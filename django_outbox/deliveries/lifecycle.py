@@ -66,7 +66,7 @@ from django_outbox.causes import CANCELLING_CAUSES, Cause
 from django_outbox.databases.bounded import has_none
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.discards import stored_reason
+from django_outbox.databases.columns import stored_reason
 from django_outbox.databases.parking import IS_DUE_LATER
 from django_outbox.databases.rows import ROWS_PER_STATEMENT, chunks
 from django_outbox.deliveries import conditions

@@ -15,8 +15,8 @@ from django_outbox.databases.columns import (
     OptionalTextField,
     Status,
     UnicodeTextField,
+    with_reason,
 )
-from django_outbox.databases.discards import with_reason
 from django_outbox.databases.indexes import VendorIndex
 from django_outbox.databases.parking import IS_DUE
 from django_outbox.messages.routing import DURABLE_TASKS, TASK_CONSUMERS

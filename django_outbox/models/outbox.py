@@ -27,8 +27,8 @@ from django_outbox.databases.columns import (
     OptionalTextField,
     Status,
     UnicodeTextField,
+    with_reason,
 )
-from django_outbox.databases.discards import with_reason
 from django_outbox.databases.indexes import JSONListIndex, VendorIndex
 from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder

@@ -23,7 +23,7 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_utc
-from django_outbox.databases.discards import with_reason
+from django_outbox.databases.columns import with_reason
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.error_details import error_message
 from django_outbox.messages.routing import MAIL, RECIPIENTS_HEADER

@@ -13,19 +13,19 @@ from uuid import UUID
 from django_outbox.causes import Cause
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import as_moment, as_parameter, read_clock
-from django_outbox.databases.discards import LABEL
+from django_outbox.databases.columns import DISCARD_LABEL
 from django_outbox.databases.parking import IS_DUE
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage, Status
 
-_CANCELLED: Final = f"{LABEL}cancelled by the application"
+_CANCELLED: Final = f"{DISCARD_LABEL}cancelled by the application"
 
 
 def withdraw(database: Database, message: OutboxMessage, *, successor: UUID | None = None) -> None:
     """End a message that is cancelled, or that the message with the id ``successor`` replaces."""
     __traceback_hide__ = True
-    reason = f"{LABEL}replaced by message {successor}" if successor else _CANCELLED
+    reason = f"{DISCARD_LABEL}replaced by message {successor}" if successor else _CANCELLED
     cause = Cause.REPLACED if successor else Cause.CANCELLED
     if message.status == Status.PUBLISHED:
         is_ordered = bool(message.aggregate_id)

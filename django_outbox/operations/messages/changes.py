@@ -14,7 +14,7 @@ from django.db.models import Count, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
-from django_outbox.databases.discards import with_reason
+from django_outbox.databases.columns import with_reason
 from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.recovery.rules import Rule, Verb, may, ruled

@@ -16,8 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc
-from django_outbox.databases.columns import MESSAGE_STATUSES
-from django_outbox.databases.discards import LABEL
+from django_outbox.databases.columns import DISCARD_LABEL, MESSAGE_STATUSES
 from django_outbox.databases.parking import IS_DUE, IS_DUE_LATER
 from django_outbox.foundation.logs.times import with_zone
 from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, matches, pattern_regex
@@ -434,7 +433,7 @@ class Selection:
 
     def has_error(self, column: str = "last_error") -> Q:
         """Return the filter for ``error``. Only the tables with a ``last_error`` store a discard's reason."""
-        reason = self.error.removeprefix(LABEL)
+        reason = self.error.removeprefix(DISCARD_LABEL)
         if not self.is_for_undo:
             in_error = Q((f"{column}__icontains", self.error))
             in_reason = Q(discard_reason__icontains=reason)
