@@ -77,6 +77,7 @@ class ReplyOptions(TypedDict, total=False):
     sequence: int | None
     headers: Mapping[str, HeaderValue] | None
     schema_version: int | None
+    priority: int | None
 
 
 @overload
@@ -100,11 +101,13 @@ def reply(
     sequence: int | None = None,
     headers: Mapping[str, HeaderValue] | None = None,
     schema_version: int | None = None,
+    priority: int | None = None,
 ) -> OutboxMessage | None:
     """Enqueue an event in reply to a message, in the current transaction or else in a new one.
 
-    The reply has the message's aggregate, correlation id and tenant, and the message as its cause. If the
-    handler runs again, an equal reply has no second effect, and a different one arrives after the first.
+    The reply has the message's aggregate, correlation id, tenant and priority, and the message as its
+    cause. If the handler runs again, an equal reply has no second effect, and a different one arrives
+    after the first.
 
     One run can send several replies. Each consumer, with its ``on_give_up``, has its own replies. Outside a
     handler or task, each call corrects the previous call from outside.
@@ -118,6 +121,7 @@ def reply(
         would drop a correction.
     :param headers: As for ``enqueue()``. Other headers alone do not make a reply a correction.
     :param schema_version: As for ``enqueue()``.
+    :param priority: Replaces the message's priority.
     :returns: The saved ``OutboxMessage``, or None if this reply has already been enqueued.
     :raises RefusedMessage: An argument is invalid. No event was written, and the transaction can continue.
     :raises django.db.NotSupportedError: The outbox is on MongoDB.
@@ -142,6 +146,7 @@ def reply(
         sequence=sequence,
         headers=headers,
         schema_version=schema_version,
+        priority=message.priority if priority is None else priority,
     )
     run = current_run() or Run(current_context().consumer or _OUTSIDE)
     is_in_tenant = tenant_of(message) in (None, current_tenant())

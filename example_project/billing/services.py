@@ -33,7 +33,7 @@ def draw_up_invoice(customer: Customer, lines: list[tuple[str, int, Decimal]]) -
 
 
 @transaction.atomic
-def issue_invoice(invoice_id: int) -> Invoice:
+def issue_invoice(invoice_id: int, *, priority: int = 0) -> Invoice:
     """Number a draft and enqueue its event. Raise ``WrongState`` if it is not a draft."""
     invoice = _locked(invoice_id, Invoice.State.DRAFT)
     invoice.state = Invoice.State.ISSUED
@@ -50,7 +50,7 @@ def issue_invoice(invoice_id: int) -> Invoice:
         currency=invoice.currency,
         customer=BilledCustomer(plain_id(customer.pk), customer.name, customer.tax_id),
     )
-    enqueue(event, aggregate=invoice, sequence=invoice.version)
+    enqueue(event, aggregate=invoice, sequence=invoice.version, priority=priority)
     return invoice
 
 

@@ -14,7 +14,8 @@ from tests.docs.celery_project import Terminals
 pytestmark = pytest.mark.timeout(600)
 
 README = (ROOT / "example_project/README.md").read_text("utf-8")
-SET_UP, RUNNING, COUNT, BOOKED = re.findall(r"^```console\n.*?^```\n", README, re.M | re.S)
+BLOCKS = re.findall(r"^```console\n.*?^```\n", README, re.M | re.S)
+SET_UP, RUNNING, COUNT, BOOKED, IMPORT, RESUME = BLOCKS
 RELAY, WORKER, ISSUE = re.findall(r"^\$ (.+)", RUNNING, re.M)
 
 #: Makes a process hang after it has called a function, if it was started with HANG.
@@ -136,3 +137,17 @@ def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_kille
 def test_the_readme_links_to_files_that_exist():
     links = re.findall(r"\]\((.+?)\)", README)
     assert [link for link in links if not (ROOT / "example_project" / link).exists()] == []
+
+    # A live invoice goes before an import, and its reply before those of the import.
+    terminals.start("relay", f"env {RELAY}")
+    terminals.start("worker", f"env {WORKER}".replace("--concurrency 2", "--concurrency 1"))
+    terminals.reader.do(IMPORT)
+    wait_for_rows(terminals, "ledger", "django_outbox_delivery WHERE status = 'pending'", 21)
+    terminals.reader.do(RESUME)
+    wait_for_rows(terminals, "billing", "billing_invoice WHERE is_booked", 32)
+    terminals.stop("relay", "worker")
+    numbers = query(terminals, "billing", "SELECT number FROM billing_invoice ORDER BY id")
+    entries = query(terminals, "ledger", "SELECT reference FROM ledger_entry ORDER BY id")
+    assert entries[-42::2] == [numbers[-1], *numbers[-21:-1]]
+    bulk = "SELECT count(*) FROM django_outbox_delivery WHERE niceness = 10"
+    assert query(terminals, "billing", bulk) == [20]

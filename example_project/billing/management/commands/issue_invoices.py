@@ -13,7 +13,11 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("count", type=int, help="The number of invoices.")
+        parser.add_argument(
+            "--priority", type=int, default=0, help="From -100 to 100. Give an import a low one."
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         for _ in range(options["count"]):
-            self.stdout.write(f"Issued invoice {issue_invoice(draft().pk)}.")
+            invoice = issue_invoice(draft().pk, priority=options["priority"])
+            self.stdout.write(f"Issued invoice {invoice}.")
