@@ -42,7 +42,7 @@ class Reply(models.Model):
     # The message that reply() was called with.
     handled_id = models.UUIDField(null=True)
     message_id = models.UUIDField()
-    # If the payload has personal fields: a hash that identifies SECRET_KEY, and a hash of the payload with it.
+    # If the payload has personal fields: a hash that identifies a key, and a hash of the payload with it.
     fingerprint = models.CharField(max_length=41, default="")
     # When the first and the last run that enqueued it began. The replies of one run have the same time.
     first_run_at = models.DateTimeField()

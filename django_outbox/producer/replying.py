@@ -212,20 +212,31 @@ class _Content:
 
             masked = masked_payload(topic, self._payload)
         self._has_personal = masked != self._payload
+        self._event_type = event_type
         if sequence is not None:
             sequence = sequence_of(topic, sequence)
         parts = [topic, version, aggregate_of(topic, aggregate), sequence, masked]
         self.public = json.dumps(parts, sort_keys=True)
         """The content without the values of its personal fields."""
 
-    def fingerprints(self, salt: str) -> list[str]:
+    def fingerprints(self, alias: str, salt: str) -> list[str]:
         """Return the values that ``Reply.fingerprint`` may have. The first is the one to store."""
         __traceback_hide__ = True
-        if not self._has_personal:
+        secrets = self._secrets(alias) if self._has_personal else []
+        if not secrets:
             return [""]
         text = salt + json.dumps(self._payload, sort_keys=True)
-        secrets = [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
         return [f"{_keyed(salt, secret)[:8]}:{_keyed(text, secret)[:32]}" for secret in secrets]
+
+    def _secrets(self, alias: str) -> list[str | bytes]:
+        """Return the keys of the fingerprint. With a person's key, an erasure also ends its use."""
+        __traceback_hide__ = True
+        from django_outbox.event_types.sealing import keys_for, subject_in
+
+        subject = self._event_type and subject_in(self._event_type, self._payload)
+        if subject is None:
+            return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
+        return [key.secret for key in keys_for([subject], alias) if key]
 
     def may_equal_stored(self, alias: str, message_id: UUID) -> bool:
         """Return False if the outbox has this message, and its decrypted payload differs."""
@@ -276,7 +287,7 @@ class _Replies:
         """Call ``send`` with the reply's id, unless an equal reply still stands."""
         __traceback_hide__ = True
         beginning = self._prefix + short_hash(content.public)
-        fingerprints = content.fingerprints(beginning)
+        fingerprints = content.fingerprints(self._database.alias, beginning)
         similar = list(self._rows.beginning_with(beginning).order_by("-digest"))
         equal = [row for row in similar if self._is_equal(row, content, fingerprints)]
         time = self._progress.time
@@ -306,7 +317,7 @@ class _Replies:
         key, _, _ = row.fingerprint.partition(":")
         if any(each.startswith(key) for each in fingerprints):
             return row.fingerprint in fingerprints
-        # SECRET_KEY has changed since.
+        # The key has changed or was erased since.
         return content.may_equal_stored(self._database.alias, row.message_id)
 
     def _standing(self, equal: list[Reply]) -> Reply | None:

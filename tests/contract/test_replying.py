@@ -15,7 +15,7 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.event_types import event_type
 from django_outbox.exceptions import InvalidPayload, RejectMessage
-from django_outbox.messages import Message
+from django_outbox.messages import PRIORITY_HEADER, Message, priority_in
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Reply
 from django_outbox.operations.prune import prune
 from django_outbox.producer import replying
@@ -393,3 +393,11 @@ def test_replies_are_remembered_while_their_message_is_stored(storing):
     Delivery.objects.all().delete()
     OutboxMessage.objects.all().delete()
     assert prune().others["replies"] == 1
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, -10), (0, 0), (5, 5)])
+def test_a_reply_has_the_priority_of_its_message_unless_it_is_given_one(given, expected):
+    message = replace(ORDER, headers={PRIORITY_HEADER: -10})
+    sent = reply(message, "entry.booked", {}, priority=given)
+    assert priority_in(sent.headers) == expected
+    assert reply(message, "entry.booked", {}, priority=50) is None

@@ -16,7 +16,7 @@ from django.db import transaction
 from prometheus_client import CollectorRegistry
 from typing_extensions import TypedDict
 
-from django_outbox import Event, enqueue, enqueue_many
+from django_outbox import Event, enqueue, enqueue_many, reply
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
@@ -32,7 +32,7 @@ from django_outbox.encryption.models import SubjectKey
 from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import InvalidPayload, RejectMessage
-from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, StoredFailure
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Reply, StoredFailure
 from django_outbox.producer.validation import byte_length, write_json
 from tests.integration.erasure.conftest import (
     OWN,
@@ -50,6 +50,7 @@ from tests.integration.erasure.models import Patient, Visit
 from tests.support import deliveries
 from tests.support.databases import on_every_database
 from tests.support.plans import queries
+from tests.support.receiving import foreign
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic", "topics")]
 
@@ -371,3 +372,17 @@ def test_the_report_names_a_topic_with_a_version_that_no_erasure_reaches(old_fie
     assert (TYPED in report.uncovered_events) is is_uncovered
     assert (TYPED in str(report.not_reached)) is is_uncovered
     assert not {OWN, SHARED} & set(report.uncovered_events)
+
+
+def test_the_fingerprint_of_a_reply_needs_the_key_that_an_erasure_destroys(settings):
+    ada, order = patient(), foreign()
+    assert reply(order, OWN, payload_of(ada))
+    assert reply(order, OWN, payload_of(ada) | {"name": "Corrected"})
+    before = set(Reply.objects.values_list("fingerprint", flat=True))
+    settings.SECRET_KEY = "another"
+    assert reply(order, OWN, payload_of(ada) | {"name": "Corrected"}) is None
+    assert set(Reply.objects.values_list("fingerprint", flat=True)) == before
+    payload = payload_of(ada)
+    erase(ada)
+    with pytest.raises(SubjectErased):
+        reply(foreign(), OWN, payload)
