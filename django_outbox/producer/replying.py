@@ -233,7 +233,7 @@ class _Content:
         __traceback_hide__ = True
         from django_outbox.event_types.sealing import keys_for, subject_in
 
-        subject = self._event_type and subject_in(self._event_type, self._payload)
+        subject = subject_in(self._event_type, self._payload) if self._event_type else None
         if subject is None:
             return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
         return [key.secret for key in keys_for([subject], alias) if key]

@@ -383,6 +383,6 @@ def test_the_fingerprint_of_a_reply_needs_the_key_that_an_erasure_destroys(setti
     assert reply(order, OWN, payload_of(ada) | {"name": "Corrected"}) is None
     assert set(Reply.objects.values_list("fingerprint", flat=True)) == before
     payload = payload_of(ada)
-    erase(ada)
+    destroy_key(ada)
     with pytest.raises(SubjectErased):
         reply(foreign(), OWN, payload)
