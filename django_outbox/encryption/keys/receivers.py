@@ -6,6 +6,7 @@ A *receiver* is a service that was named in ``outbox_keys export --for``.
 from __future__ import annotations
 
 import shlex
+import sys
 from collections import defaultdict
 from typing import Any
 
@@ -24,7 +25,8 @@ from django_outbox.foundation.orm.tables import has_table
 def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
     """Raise ``CommandError`` if the primary key is new, and a receiver has only older keys.
 
-    A key that has encrypted a stored value is not new, so refusing it would prevent nothing.
+    A key that has encrypted a stored value is not new, so refusing it would prevent nothing. It gets a
+    warning instead.
     """
     if conf.settings_problems() or not has_table(ExportedKey, using):
         return
@@ -38,9 +40,17 @@ def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
     known = known_fingerprints(using)
     recorded = {each: row for (ring, each), row in known.items() if ring == conf.DEFAULT}
     behind = _behind(exports, kid, recorded)
+    if not behind:
+        return
     # A key's fingerprint is recorded before the key encrypts anything.
-    if behind and not (kid in recorded and _may_be_in_use(kid)):
-        raise CommandError(_refusal(kid, behind))
+    if not (kid in recorded and _may_be_in_use(kid)):
+        problem = (
+            f"Other services have not been given the new primary key {kid!r}, so they could not"
+            " decrypt new events. Nothing was migrated."
+        )
+        raise CommandError(f"{problem} {_remedy(kid, behind)}")
+    problem = f"Other services lack the primary key {kid!r}, so they cannot decrypt new events."
+    sys.stderr.write(f"{problem} {_remedy(kid, behind)}\n")
 
 
 def _behind(
@@ -48,10 +58,13 @@ def _behind(
 ) -> list[tuple[str, str]]:
     """Return the receiver and the topic of each export that still counts and is older than this key."""
     given = defaultdict[tuple[str, str], list[str]](list)
+    names: dict[str, str] = {}
     for export in exports:
         is_destroyed = export.kid in recorded and recorded[export.kid].destroyed_at is not None
         if not (is_destroyed or has_persons_keys(export.topic)):
-            given[export.recipient, export.topic].append(export.kid)
+            # MySQL and MariaDB ignore the case of a name, and keep only one of its spellings.
+            name = names.setdefault(export.recipient.lower(), export.recipient)
+            given[name, export.topic].append(export.kid)
     return [
         place
         for place, kids in given.items()
@@ -91,16 +104,11 @@ def _census_uses(source: rotation.Source, using: str, kid: str) -> bool:
     return kid in source.census(using).kids
 
 
-def _refusal(kid: str, behind: list[tuple[str, str]]) -> str:
-    problem = (
-        f"Other services have not been given the new primary key {kid!r}, so they could not decrypt"
-        " new events. Nothing was migrated. Give each service the output of its command, and then"
-        " run migrate again:"
-    )
-    lines = [problem]
+def _remedy(kid: str, behind: list[tuple[str, str]]) -> str:
+    lines = ["Give each service the output of its command, and then run migrate again:"]
     for receiver, topic in behind:
         lines.append(_command("export", "--topic", topic, "--kid", kid, "--for", receiver))
-    lines.append("If a service no longer receives a topic, run this instead:")
+    lines.append("If a service gets no such events from this database, run this instead:")
     for receiver, topic in behind:
         lines.append(_command("forget", "--topic", topic, "--for", receiver))
     return "\n".join(lines)
@@ -116,5 +124,5 @@ def forget(receiver: str, topic: str) -> int:
     for location in locations_of(ExportedKey):
         with location.entered():
             rows = ExportedKey.objects.using(location.alias)
-            deleted += rows.filter(recipient=receiver, topic=topic).delete()[0]
+            deleted += rows.filter(recipient__iexact=receiver, topic=topic).delete()[0]
     return deleted

@@ -108,7 +108,7 @@ def test_a_rotation_and_its_rollback_pass(rings):
 
 
 @pytest.mark.parametrize("use", ["column", "published event"])
-def test_a_key_that_already_encrypts_is_not_new(rings, declare, use):
+def test_a_key_that_already_encrypts_gets_only_a_warning(rings, declare, use, capsys):
     declare()
     rings(default=SWAPPED)
     assert refused()
@@ -119,6 +119,27 @@ def test_a_key_that_already_encrypts_is_not_new(rings, declare, use):
             enqueue(TOPIC, {"name": "Ada"})
         OutboxMessage.objects.update(status="published", published_at=Now())
     migrate()
+    assert f"export --topic {TOPIC} --kid b --for ledger" in capsys.readouterr().err
+
+
+@on_every_database
+def test_the_case_of_a_receivers_name_does_not_matter(rings):
+    rings(default=PREPARED)
+    migrate()
+    export("b", "Ledger")
+    rings(default=SWAPPED)
+    migrate()
+    keys("forget", "--topic", TOPIC, "--for", "LEDGER")
+    assert not ExportedKey.objects.exists()
+
+
+def test_the_export_of_a_topic_without_an_event_type_says_so(declare, capsys):
+    declare()
+    capsys.readouterr()
+    export("a")
+    assert capsys.readouterr().err == ""
+    export("a", topic="parcel.snet")
+    assert "'parcel.snet' has no event type" in capsys.readouterr().err
 
 
 def test_a_receiver_whose_keys_are_all_destroyed_is_not_waited_for(rings):
