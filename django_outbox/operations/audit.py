@@ -222,6 +222,7 @@ def audited(
             yield entry
     except KeyboardInterrupt:
         entry.outcome = AuditOutcome.CANCELLED
+        writer.reconnect()
         raise
     except BaseException as error:
         if entry.outcome == AuditOutcome.UNFINISHED:
@@ -267,6 +268,12 @@ class _Writer:
                 type(error).__name__,
                 extra={"event": "audit_failed", "action": self.entry.action},
             )
+
+    def reconnect(self) -> None:
+        """Make the next write use a new connection, because an interrupted query can leave one unusable."""
+        for alias, _pk in self.rows.values():
+            if not connections[alias].in_atomic_block:
+                connections[alias].close()
 
     def _write_for(self, tenant: str | None) -> None:
         entry = self.entry

@@ -12,6 +12,7 @@ from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import prune
 from tests.integration.admin.conftest import hours, make
+from tests.support.databases import on_postgresql
 from tests.support.tenants import HOOK, tenant
 
 LOG = "/admin/django_outbox/auditentry/"
@@ -106,3 +107,15 @@ def test_tenants_that_share_the_table_see_only_their_own_entries(database, setti
     with tenant("acme"):
         assert [each.selection for each in entries()] == ["acme"]
     assert entries().count() == 2
+
+
+@on_postgresql
+def test_ctrl_c_during_a_query_is_logged_as_cancelled(database):
+    def interrupt():
+        with audited("messages.replay", "all"):
+            connection.connection.pgconn.send_query(b"SELECT 1")  # Nobody reads its result.
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        interrupt()
+    assert AuditEntry.objects.get().outcome == "cancelled"
