@@ -233,9 +233,8 @@ class Claimer:
         refused = set[tuple[int, str]]()
         for position, lane in enumerate(lanes):
             quota = (lane.destination_id, lane.limited_task)
-            if (
-                quota in refused
-            ):  # If the limit allowed a start by now, a less urgent lane would get it.
+            # If the limit allowed a start by now, a less urgent lane would get it.
+            if quota in refused:
                 continue
             others = list(lanes[position + 1 :])
             limiter = Limiter(self.store, self.consumers[lane.name], lane)

@@ -69,12 +69,13 @@ class Paused:
 
 
 def of_topics(topics: TopicSelection) -> Q:
-    """Return a filter for the messages or deliveries that match one of these paused patterns."""
-    found = Q(pk__in=[])
-    for pattern, _ in topics.rules:
+    """Return a filter for the messages or deliveries of these topics."""
+    found = ~Q(pk__in=[]) if topics.default else Q(pk__in=[])
+    for pattern, is_selected in reversed(topics.rules):
         # The prefix spares most rows the regular expression.
         prefix = pattern.partition("*")[0].partition("#")[0].rstrip(".")
-        found |= Q(topic__startswith=prefix) & Q(topic__regex=pattern_regex(pattern))
+        matches = Q(topic__startswith=prefix) & Q(topic__regex=pattern_regex(pattern))
+        found = matches | found if is_selected else ~matches & found
     return found
 
 

@@ -23,7 +23,7 @@ from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.models.paused import PauseWatch
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.gate import PauseGate
-from django_outbox.relay.overtaking import more_urgent, overtaking
+from django_outbox.relay.overtaking import UrgentMessages, overtaking
 from django_outbox.relay.policy import BatchSize, ClaimCursor
 from django_outbox.relay.process import Wakeup
 from django_outbox.relay.publish import InFlightBatches
@@ -35,7 +35,7 @@ from django_outbox.tenants import in_served_outbox
 #: only one in this many claims, because the others would find nothing.
 BLOCKED_CLAIM_INTERVAL = 16
 #: During a backlog, the relay looks for more urgent messages once for this many full batches.
-URGENT_CLAIM_INTERVAL = 10
+URGENT_CLAIM_INTERVAL = 4
 
 
 def limits_of(settings: OutboxSettings, topics: TopicSelection) -> Limits:
@@ -94,6 +94,7 @@ class MessageClaimer:
         self.passes_unroutable = False
         """Whether the last claim may have taken messages that follow an unroutable one."""
 
+        self._urgent = UrgentMessages(database)
         self._full_batches = 0
         """The number of full batches in a row."""
         self._backlog_priority: int | None = None
@@ -181,12 +182,14 @@ class MessageClaimer:
         if priority is None:
             return None
         self._backlog_priority = None
-        return self._claim_among(more_urgent(self._database, priority, limits.rows), limits)
+        return self._claim_among(self._urgent.above(priority, limits), limits)
 
     def _note_backlog(self, batch: Batch | None, limits: Limits) -> None:
         if batch is None or len(batch) < limits.rows or limits.by_priority:
             self._full_batches = 0
             return
+        if self._full_batches == 0:
+            self._urgent = UrgentMessages(self._database)
         if self._full_batches % URGENT_CLAIM_INTERVAL == 0:
             self._backlog_priority = min(row.message.priority for row in batch.claimed)
         self._full_batches += 1

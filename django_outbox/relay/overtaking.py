@@ -4,34 +4,58 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import Final
 
-from django.db.models import OuterRef, Q, Subquery
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 
 from django_outbox.databases import Database
-from django_outbox.databases.clock import as_moment
+from django_outbox.databases.clock import as_moment, as_parameter, read_clock
 from django_outbox.databases.features import uses_sql
 from django_outbox.messages.batches import Limits
 from django_outbox.models import OutboxMessage, Status
+from django_outbox.models.paused import of_topics
 
-#: No index has the events of the default priority, so only this many of the newest rows are inspected.
-_NEWEST_ROWS: Final = 1000
+#: How long an event may take to commit, and still be found by ``UrgentMessages``.
+_LATE_COMMIT: Final = timedelta(seconds=1)
 
 
-def more_urgent(database: Database, priority: int, rows: int) -> list[int]:
-    """Return the ids of up to ``rows`` due messages whose priority is higher than this one."""
-    if not uses_sql(database.connection):
-        return []
-    due = OutboxMessage.objects.using(database.alias).due()
-    urgent = due.filter(niceness__lt=-priority).order_by("niceness", "available_at", "id")
-    newest = due.order_by("-available_at", "-id").values_list("id", "niceness")
-    with database.transaction() as cursor:
-        database.walk_indexes(cursor)
-        ids = list(urgent.values_list("id", flat=True)[:rows])
-        if priority < 0:
-            ids += sorted(pk for pk, niceness in newest[:_NEWEST_ROWS] if niceness is None)
-    return ids[:rows]
+class UrgentMessages:
+    """Finds the messages that are more urgent than a backlog. Create one for each backlog."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._position: datetime | None = None
+        """The due time up to which it has searched for the default priority, which no index has."""
+
+    def above(self, priority: int, limits: Limits) -> list[int]:
+        """Return the ids of up to ``limits.rows`` due messages whose priority is higher than this one."""
+        if not uses_sql(self._database.connection):
+            return []
+        due = OutboxMessage.objects.using(self._database.alias).due()
+        due = due.filter(of_topics(limits.topics), of_topics(limits.reachable))
+        urgent = due.filter(niceness__lt=-priority).order_by("niceness", "available_at", "id")
+        with self._database.transaction() as cursor:
+            self._database.walk_indexes(cursor)
+            ids = list(urgent.values_list("id", flat=True)[: limits.rows])
+            if priority < 0:
+                ids += self._read_on(due.filter(niceness=None), limits.rows - len(ids))
+        return ids
+
+    def _read_on(self, due: QuerySet[OutboxMessage], rows: int) -> list[int]:
+        """Go on from the last search, so that all searches together read the backlog about once."""
+        connection = self._database.connection
+        if self._position:
+            due = due.filter(available_at__gte=as_parameter(self._position, connection))
+        self._position = read_clock(self._database.alias) - _LATE_COMMIT
+        found = list(
+            due.order_by("available_at", "id").values_list("id", "available_at")[: rows + 1]
+        )
+        if len(found) > rows:
+            _, due_at = found.pop()
+            self._position = min(self._position, as_moment(due_at, connection))
+        return [pk for pk, _ in found]
 
 
 def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limits | None:

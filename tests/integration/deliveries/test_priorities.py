@@ -1,5 +1,8 @@
 """An urgent event goes before a backlog: in the relay, at each consumer, and in another service."""
 
+from dataclasses import replace
+from datetime import UTC, datetime
+
 import pika
 import pytest
 from django.core.management import call_command
@@ -13,17 +16,20 @@ from django_outbox.deliveries.receiving import DurableInbox
 from django_outbox.exceptions import InvalidPriority, RejectMessage, RetryMessage
 from django_outbox.messages import PRIORITY_HEADER
 from django_outbox.messages.amqp import from_amqp, to_amqp
+from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.relay import overtaking
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.overtaking import UrgentMessages
 from django_outbox.testing import ScriptedPublisher, make_message
 from tests.support.bulk_rows import fill
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import book, booked, consume, running, send
 from tests.support.plans import measuring_work
 from tests.support.receiving import foreign, receive
+from tests.support.rows import LIMITS
 from tests.support.threads import wait_until
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -111,22 +117,37 @@ def test_the_relay_publishes_a_live_event_after_one_batch_of_an_import(outbox_se
     import_events(40, bulk)
     send(1, aggregate="new", priority=live)
     send(2, aggregate="39", priority=live)
+    send(3, 3, aggregate="later", priority=bulk)
     publisher = ScriptedPublisher()
     Relay(publisher_for=lambda alias: publisher).drain()
     numbers = [each.payload["n"] for each in publisher.received]
-    assert numbers == [0] * 5 + [1] + [0] * 35 + [2]
+    assert numbers == [0] * 5 + [1] + [0] * 35 + [2, 3, 3]
 
 
 @on_every_database
 @pytest.mark.parametrize("priority", [0, -10])
-def test_the_search_for_urgent_messages_does_not_read_the_backlog(database, monkeypatch, priority):
-    monkeypatch.setattr(overtaking, "_NEWEST_ROWS", 10)
-    fill(5000, niceness=str(-priority or "NULL"))
-    [urgent] = send(1, priority=1)
-    assert overtaking.more_urgent(database, priority, 100) == [urgent.pk]
+def test_the_searches_for_urgent_messages_read_a_backlog_only_once(database, monkeypatch, priority):
+    monkeypatch.setattr(overtaking, "read_clock", lambda alias: datetime(2021, 1, 1, tzinfo=UTC))
+    old = {"niceness": str(-priority or "NULL"), "available_at": "'2020-01-01 00:00:00'"}
+    fill(2500, **old)
+    [live] = send(1, priority=priority + 10)
+    fill(2500, **old)
+    urgent = UrgentMessages(database)
+    assert urgent.above(priority, LIMITS) == [live.pk]
     with measuring_work() as work:
-        overtaking.more_urgent(database, priority, 100)
-    assert work[0] < 1500
+        urgent.above(priority, LIMITS)
+    assert work[0] < 2500
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    "topics", [TopicSelection.only(["order.#"]), TopicSelection((("stock.#", False),))]
+)
+def test_the_urgent_messages_of_another_relay_do_not_hide_ours(database, topics):
+    send(1, 2, topic="stock.moved", priority=50)
+    [ours] = send(3, priority=10)
+    limits = replace(LIMITS, rows=2, topics=topics)
+    assert UrgentMessages(database).above(0, limits) == [ours.pk]
 
 
 @on_every_database
