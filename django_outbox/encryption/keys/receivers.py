@@ -20,6 +20,7 @@ from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
 from django_outbox.encryption.subjects import has_persons_keys
 from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.tenancy import confined_tenant
 
 
 def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
@@ -29,6 +30,8 @@ def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
     warning instead.
     """
     if conf.settings_problems() or not has_table(ExportedKey, using):
+        return
+    if confined_tenant(ExportedKey):  # The migration of the shared tables checks them.
         return
     exports = list(ExportedKey.objects.using(using).order_by("recipient", "topic"))
     if not exports:
@@ -80,7 +83,10 @@ def _is_older(kid: str, other: str, recorded: dict[str, KeyFingerprint]) -> bool
 
 def _may_be_in_use(kid: str) -> bool:
     sources = rotation.sources()
-    found = survey(sources).found
+    try:
+        found = survey(sources).found
+    except DatabaseError:  # The tenants' own model may be waiting for its migration.
+        return True
     # A sample has the newest values, and so it usually saves counting all of them.
     for uses_key in (_sample_uses, _census_uses):
         for source in sources:
