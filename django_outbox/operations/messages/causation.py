@@ -65,9 +65,8 @@ def caused_by(message: OutboxMessage, among: OutboxMessageQuerySet) -> Caused:
         related = settled.filter(correlation_id=message.correlation_id or own, pk__gt=last)
         pending = rows.filter(status=Status.PENDING)
         read += related.order_by("correlation_id", "pk")[:WINDOW]
-        if (
-            message.aggregate_id
-        ):  # A reply keeps the aggregate. A whole import may share the correlation id.
+        # A reply keeps the aggregate. A whole import may share the correlation id.
+        if message.aggregate_id:
             ended = rows.exclude(status=Status.PENDING).exclude(aggregate_id="")
             same = ended.filter(aggregate_id=message.aggregate_id, pk__gt=last)
             read += same.order_by("aggregate_id", "pk")[:WINDOW]

@@ -351,9 +351,8 @@ def _with_inbox(found: Receiver, handled_at: datetime | None, row: OutboxMessage
         return found
     renewed_at = as_utc(delivery.requeued_at or delivery.created_at)
     is_replay = bool(row.replayed_at or delivery.succeeded_at)
-    if (
-        handled_at is None
-    ):  # An inbox in the cache stores no time, so it is unknown which run it means.
+    # An inbox in the cache stores no time, so it is unknown which run it means.
+    if handled_at is None:
         is_ambiguous = is_replay and found.is_done and not delivery.requeued_at
         return replace(found, at=None, running_time=None) if is_ambiguous else found
     if as_utc(handled_at) >= renewed_at:
