@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from hashlib import blake2b
 from typing import Any
@@ -61,8 +61,8 @@ class Progress:
 
     time: datetime
     """The time that the run stores in the ``Reply`` rows."""
-    latest: str = ""
-    """The ``digest`` of the run's latest reply."""
+    digests: list[str] = field(default_factory=list)
+    """The ``digest`` of each of the run's replies. A savepoint may have rolled some of them back."""
 
 
 class Run:
@@ -119,6 +119,14 @@ _run: ContextVar[Run | None] = ContextVar("django_outbox_replies", default=None)
 def current_run() -> Run | None:
     """Return the run of the handler or task that has called this code, if any."""
     return _run.get()
+
+
+def replying_as(sender: str, call: Callable[[], object]) -> object:
+    """Call one of a consumer's tasks. Its replies are its own, and not those of the consumer."""
+    __traceback_hide__ = True
+    if run := _run.get():
+        run.sender = sender
+    return call()
 
 
 def one_run(consumer: Consumer) -> AbstractContextManager[object]:

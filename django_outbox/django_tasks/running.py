@@ -34,6 +34,7 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
+from django_outbox.consumers.replies import replying_as
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.guarding import Remedies, TransactionGuard
@@ -350,6 +351,7 @@ class _Call(Effect):
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
         self._attempt.is_called = True
         call = partial(self._framework.call, self._result)
+        call = partial(replying_as, self._result.task.module_path, call)
         if self._attempt.is_only_chance:
             call = partial(self._attempt.use_only_chance, call)
         yield call

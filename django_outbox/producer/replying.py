@@ -294,7 +294,7 @@ class _Replies:
         if standing := self._standing(equal):
             row = self._table.filter(pk=standing.pk)
             row.update(last_run_at=time, fingerprint=fingerprints[0])
-            self._progress.latest = standing.digest
+            self._progress.digests.append(standing.digest)
             return None
         revision = int(similar[0].digest.removeprefix(beginning), 16) + 1 if similar else 0
         sent = send(message_id=self._id_of(content, revision))
@@ -308,7 +308,7 @@ class _Replies:
             last_run_at=time,
         )
         self._database.insert_missing([new])
-        self._progress.latest = new.digest
+        self._progress.digests.append(new.digest)
         return sent
 
     def _is_equal(self, row: Reply, content: _Content, fingerprints: list[str]) -> bool:
@@ -324,7 +324,7 @@ class _Replies:
         """Return the one of these equal replies that need not be sent again. They come newest first."""
         time = self._progress.time
         for row in equal:
-            if row.digest == self._progress.latest:
+            if row.last_run_at == time and row.digest == self._latest_digest():
                 return row
         # A run that replies A, B and A needs two rows for A.
         own = next((row for row in equal if row.last_run_at != time), None)
@@ -334,6 +334,12 @@ class _Replies:
         newer = self._rows.filter(first_run_at__gt=own.first_run_at)
         replacing = newer.filter(last_run_at__gt=own.last_run_at).exclude(last_run_at=time)
         return None if replacing.exists() else own
+
+    def _latest_digest(self) -> str:
+        """Return the digest of the run's latest reply that has not been rolled back."""
+        own = self._rows.filter(last_run_at=self._progress.time)
+        kept = set(own.values_list("digest", flat=True))
+        return next((each for each in reversed(self._progress.digests) if each in kept), "")
 
     def _id_of(self, content: _Content, revision: int) -> UUID:
         parts = [outbox_settings().source, self._name, content.public, revision]

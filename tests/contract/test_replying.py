@@ -1,6 +1,7 @@
 """``reply()`` has one effect however often its handler runs, and a correction arrives after the first reply."""
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from threading import Barrier
@@ -401,3 +402,14 @@ def test_a_reply_has_the_priority_of_its_message_unless_it_is_given_one(given, e
     sent = reply(message, "entry.booked", {}, priority=given)
     assert priority_in(sent.headers) == expected
     assert reply(message, "entry.booked", {}, priority=50) is None
+
+
+def test_a_reply_that_a_savepoint_has_rolled_back_has_replaced_nothing():
+    def handler(message):
+        answer(message, "A")
+        with suppress(ValueError), transaction.atomic():
+            answer(message, "B?")
+        answer(message, "A")
+
+    handle(handler)
+    assert [each.payload["n"] for each in stored()] == ["A"]
