@@ -6,6 +6,8 @@ its docstring says so.
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from traceback import walk_tb
@@ -45,6 +47,28 @@ def fresh_read_clause(connection: Any) -> str:
     the row, and an exclusive lock would deadlock with other processes that do the same.
     """
     return "LOCK IN SHARE MODE" if connection.vendor == "mysql" else ""
+
+
+def counts_skipped_rows(connection: Any) -> bool:
+    """Return whether the ``rowcount`` of an ``INSERT`` includes the rows that were stored already."""
+    return bool(connection.vendor == "mysql")
+
+
+def insert_statement(
+    connection: Any, table: str, rows: Sequence[Mapping[str, str | int]]
+) -> tuple[str, list[Any]]:
+    """Return the SQL and the parameters that insert the rows in order. All name the same columns."""
+    table = connection.ops.quote_name(table)
+    columns = ", ".join(map(connection.ops.quote_name, rows[0]))
+    if connection.vendor == "postgresql":
+        # psycopg would convert each value in Python, even in an array.
+        source = f"SELECT {columns} FROM json_populate_recordset(NULL::{table}, %s)"
+        params: list[Any] = [json.dumps(rows, ensure_ascii=False)]
+    else:
+        marks = ", ".join(["%s"] * len(rows[0]))
+        source = "VALUES " + ", ".join([f"({marks})"] * len(rows))
+        params = [row[column] for row in rows for column in rows[0]]
+    return f"INSERT INTO {table} ({columns}) {source}", params
 
 
 def share_lock_clause(connection: Any) -> str:

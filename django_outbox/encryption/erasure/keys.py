@@ -11,13 +11,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable
+from itertools import batched
 from typing import Any
 
 from django.db import connections, router
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.crypto import SubjectSecret
-from django_outbox.encryption.databases import fresh_read_clause
+from django_outbox.encryption.databases import (
+    counts_skipped_rows,
+    fresh_read_clause,
+    insert_statement,
+)
 from django_outbox.encryption.erasure.journal import family_of as family_of
 from django_outbox.encryption.erasure.restored_keys import is_in_journal, is_lost, refuse_lost
 from django_outbox.encryption.exceptions import (
@@ -39,7 +44,7 @@ from django_outbox.encryption.shards import keys_alias as keys_alias
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.foundation.orm import tables
 from django_outbox.foundation.orm.databases import uses_sql
-from django_outbox.foundation.orm.inserting import insert_missing
+from django_outbox.foundation.orm.inserting import insert_missing, on_conflict
 from django_outbox.foundation.orm.tables import (
     database_identity,
     has_table,
@@ -47,6 +52,7 @@ from django_outbox.foundation.orm.tables import (
 
 #: Follows the name of a deleted tenant in its persons' keys.
 RETIRED = " (retired "
+_ROWS_PER_INSERT = 1000
 
 
 def has_keys(using: str) -> bool:
@@ -122,7 +128,12 @@ def with_new_key(row: SubjectKey, using: str) -> SubjectKey:
 def wrap(secret: bytes, row: SubjectKey, key: Key) -> str:
     """Encrypt a person's key with a key of the keyring ``subjects``, for storing in this row."""
     __traceback_hide__ = True
-    return crypto.seal(secret, key, WRAPPING_CONTEXT, f"{row.id}:{row.digest}")
+    return _wrap(secret, row.id, row.digest, key)
+
+
+def _wrap(secret: bytes, key_id: str, digest: str, key: Key) -> str:
+    __traceback_hide__ = True
+    return crypto.seal(secret, key, WRAPPING_CONTEXT, f"{key_id}:{digest}")
 
 
 def joint_wrappers(*copies: SubjectKey) -> str:
@@ -210,21 +221,42 @@ def _create_secrets(persons: dict[str, Subject], using: str) -> dict[str, Subjec
     __traceback_hide__ = True
     key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
     tenant = active_tenant()
-    rows = []
+    size = max(connections[using].ops.bulk_batch_size(SubjectKey._meta.fields, persons), 1)
     secrets: dict[str, SubjectSecret | None] = {}
     # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
-    for digest in sorted(persons):
-        row = SubjectKey(_new_id(), str(persons[digest]), tenant, digest, 0, "", key.kid, None)
-        secret = secrets[digest] = SubjectSecret(row.id, os.urandom(KEY_BYTES))
-        row.wrapped = wrap(secret.secret, row, key)
-        rows.append(row)
-    insert_missing(rows, key_rows(using).db)
-    for part in in_chunks(rows):
-        # Counting is much faster than reading. A row is missing only if another transaction was first.
-        if key_rows(using).filter(pk__in=[row.id for row in part]).count() < len(part):
-            stored = _read_after_insert(part, using).values()
-            secrets |= {row.digest: _secret_in(row) for row in stored}
+    for digests in batched(sorted(persons), min(size, _ROWS_PER_INSERT), strict=False):
+        rows: list[dict[str, str | int]] = []
+        for digest in digests:
+            secret = secrets[digest] = SubjectSecret(_new_id(), os.urandom(KEY_BYTES))
+            rows.append(
+                {
+                    "id": secret.key_id,
+                    "subject": str(persons[digest]),
+                    "tenant": tenant,
+                    "digest": digest,
+                    "generation": 0,
+                    "wrapped": _wrap(secret.secret, secret.key_id, digest, key),
+                    "wrapped_by": key.kid,
+                }
+            )
+        if _insert(rows, using) < len(rows):  # Another transaction was first.
+            stored = _read_after_insert(digests, using)
+            secrets |= {digest: _secret_in(row) for digest, row in stored.items()}
     return secrets
+
+
+def _insert(rows: list[dict[str, str | int]], using: str) -> int:
+    """Insert the keys that their persons still lack, and return their number.
+
+    Model instances and Django's compiler would take longer than creating and storing the keys.
+    """
+    connection = connections[using]
+    sql, params = insert_statement(connection, SubjectKey._meta.db_table, rows)
+    with connection.cursor() as cursor:
+        cursor.execute(f"{sql} {on_conflict(connection, SubjectKey)}", params)
+        if not counts_skipped_rows(connection):
+            return int(cursor.rowcount)
+    return key_rows(using).filter(pk__in=[row["id"] for row in rows]).count()
 
 
 def _new_id() -> str:
@@ -239,19 +271,21 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
     # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
     rows = sorted(rows, key=lambda row: row.digest)
     insert_missing(rows, key_rows(using).db)
-    return _read_after_insert(rows, using)
+    stored = _read_after_insert([row.digest for row in rows], using)
+    return {Subject.of(row.subject): row for row in stored.values()}
 
 
-def _read_after_insert(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectKey]:
+def _read_after_insert(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
+    """Return what ``newest_rows()`` does, including the rows that made an INSERT do nothing."""
     connection = connections[using]
     if not (fresh_read := fresh_read_clause(connection)):
-        return current_rows([Subject.of(row.subject) for row in rows], using)
+        return newest_rows(digests, using)
     table, found = connection.ops.quote_name(SubjectKey._meta.db_table), list[SubjectKey]()
-    for part in in_chunks(row.digest for row in rows):
+    for part in in_chunks(digests):
         marks = ", ".join(["%s"] * len(part))
         sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) {fresh_read}"
         found += key_rows(using).raw(sql, part)
-    return {Subject.of(row.subject): row for row in sorted(found, key=lambda row: row.generation)}
+    return {row.digest: row for row in sorted(found, key=lambda row: row.generation)}
 
 
 def database_problem(using: str) -> str | None:
