@@ -74,6 +74,8 @@ lazy from django_outbox.encryption.erasure.fields import text_to_store
 
 logger = lasting_logger("django_outbox.encryption")
 
+_TEXT_FIELDS = (models.CharField, models.TextField)
+
 
 class OwnContext(str):
     """The type of a field's default ``context``: a string that compares equal to any string.
@@ -213,7 +215,7 @@ class EncryptedField(models.Field):
     @property
     def index_format(self) -> str:
         """A name for the way in which values become the text that a blind index hashes."""
-        if isinstance(self, models.CharField | models.TextField):
+        if isinstance(self, _TEXT_FIELDS):
             return "text"
         names = (
             each.__name__
@@ -380,7 +382,7 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         text, tag, named = plaintext.decode(), None, ""
         # The value may have been stored with other decimal places, or by a field of another type.
-        if not isinstance(self, models.CharField | models.TextField):
+        if not isinstance(self, _TEXT_FIELDS):
             with suppress(ValueError):
                 text = self.index_text(self.from_plaintext(plaintext))
         for index in indexes or self.blind_indexes.values():
@@ -394,17 +396,19 @@ class EncryptedField(models.Field):
         """Encrypt the value for an INSERT or UPDATE, including the literals in an expression."""
         __traceback_hide__ = True
         owner = None
-        is_checked = isinstance(value, Owned) and value.may_be_duplicate
+        is_checked = False
         if isinstance(value, Owned):
+            is_checked = value.may_be_duplicate
             if is_checked:
                 uniqueness.refuse_taken(self, value, connection.alias)
             value, owner = value.value, value.instance
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)
         overwrites.refuse_mask(value)
-        shared_tags.refuse_new_letters(self, value, owner, connection.alias)
-        if not is_checked:
-            writing.renew_equal(self, value, connection.alias)
+        if self.blind_indexes:
+            shared_tags.refuse_new_letters(self, value, owner, connection.alias)
+            if not is_checked:
+                writing.renew_equal(self, value, connection.alias)
         if self.subject is not None:
             return text_to_store(self, value, owner, connection)
         return self.get_db_prep_value(value, connection)
@@ -452,7 +456,7 @@ class EncryptedField(models.Field):
         is the marker ``Erased``.
         """
         __traceback_hide__ = True
-        if isinstance(value, Erased):
+        if type(value) is not str and isinstance(value, Erased):
             raise SubjectErased(
                 "the value belongs to an erased person, so it cannot be stored or searched for.",
                 place=self.seal_context,
@@ -710,7 +714,7 @@ class EncryptedField(models.Field):
         if isinstance(instance.__dict__.get(self.attname), Undecryptable):
             # Only a text input sends the mask back. Other widgets, in form fields that the project
             # declares, send an empty value or a boolean.
-            is_text = isinstance(self, models.CharField | models.TextField) and not self.choices
+            is_text = isinstance(self, _TEXT_FIELDS) and not self.choices
             if data == MASK or (not is_text and (data in (None, "") or isinstance(data, bool))):
                 return
         super().save_form_data(instance, data)

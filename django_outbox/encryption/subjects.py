@@ -22,6 +22,7 @@ from uuid import UUID
 from django.utils.functional import Promise
 
 from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
+lazy from django_outbox.encryption.keys.keyrings import format_pae
 
 if TYPE_CHECKING:
     from django.db.models import Model
@@ -73,8 +74,6 @@ class Subject:
 
         Unlike the id itself, the hash is compared exactly even by a database that ignores case.
         """
-        from django_outbox.encryption.keys.keyrings import format_pae
-
         return sha256(format_pae("subject", tenant or "", self.kind, self.id)).hexdigest()[:32]
 
     def __str__(self) -> str:

@@ -6,6 +6,7 @@ together with its instance. The module ``reading`` supplies the key when a value
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from copy import copy
@@ -69,18 +70,21 @@ class _Write:
         self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool, upsert: bool = False
     ) -> None:
         self.fields, self.instances, self.raw, self.upsert = fields, instances, raw, upsert
-        self._secrets: dict[tuple[str, str, str, str], SubjectSecret | None] = {}
+        #: For each database and tenant, the keys of the persons.
+        self._secrets: dict[tuple[str, str], dict[Subject, SubjectSecret | None]] = {}
         self._verified: set[str] = set()
-        #: For each instance and ``subject`` option, the id that was last seen, and its person.
-        self._persons: dict[tuple[int, tuple[str, str]], tuple[Any, Subject | None]] = {}
+        #: For each ``subject`` option and instance, the id that was last seen, and its person.
+        self._persons: dict[tuple[str, str], dict[int, tuple[Any, Subject | None]]] = defaultdict(
+            dict
+        )
 
     def subject(self, field: Any, instance: Model) -> Subject | None:
         """Return the person who owns this field's value in the instance, or None if no id is set."""
         identifier = getattr(instance, subject_column(field).attname)
-        place = (id(instance), field.subject)
-        known = self._persons.get(place)
+        persons = self._persons[field.subject]
+        known = persons.get(id(instance))
         if known is None or known[0] is not identifier:
-            known = self._persons[place] = (identifier, subject_named(field, identifier))
+            known = persons[id(instance)] = (identifier, subject_named(field, identifier))
         return known[1]
 
     def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
@@ -89,26 +93,31 @@ class _Write:
         The first call fetches the keys for all instances that are being saved.
         """
         __traceback_hide__ = True
-        tenant = active_tenant()
-        place = (using, tenant, subject.kind, subject.id)
-        if place not in self._secrets:
+        place = (using, active_tenant())
+        secrets = self._secrets.get(place, {})
+        key = secrets.get(subject)
+        if key is None and subject not in secrets:
             wanted = {subject, *(() if self._secrets else self._subjects())}
-            for each, secret in subject_keys.secrets_for_writing(wanted, using).items():
-                self._secrets[using, tenant, each.kind, each.id] = secret
-        key = self._secrets[place]
+            secrets |= subject_keys.secrets_for_writing(wanted, using)
+            self._secrets[place] = secrets
+            key = secrets[subject]
         if key is not None and key.key_id not in self._verified:
             refuse_restored(key.key_id)
             self._verified.add(key.key_id)
         return key
 
     def _subjects(self) -> Iterator[Subject]:
+        fields_by_option = defaultdict(list)
+        for field in self.fields:
+            fields_by_option[field.subject].append(field)
         for instance in self.instances:
             values = vars(instance)
-            # One field stands for all that have the same subject option.
-            filled = {it.subject: it for it in self.fields if needs_key(values.get(it.attname))}
-            for field in filled.values():
-                if subject := self.subject(field, instance):
-                    yield subject
+            for fields in fields_by_option.values():
+                for field in fields:
+                    if needs_key(values.get(field.attname)):
+                        if subject := self.subject(field, instance):
+                            yield subject
+                        break  # The other fields have the same person.
 
 
 _write: ContextVar[_Write | None] = ContextVar("django_outbox_encryption_write", default=None)
@@ -146,18 +155,21 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
             return crypto.ERASED
     if not needs_key(value):
         return field.get_db_prep_value(value, connection)
-    # Empty and default values are not personal, and migrations write them without an instance.
-    is_impersonal = is_empty(value) or value == field.default
-    if subject is None and owner is not None and not (is_impersonal and owner._state.adding):
-        subject = owners.former_subject(field, owner, using)
-    elif subject is not None and owner is not None and owners.on_delete_of(field):
+    if subject is None:
+        # Empty and default values are not personal, and migrations write them without an instance.
+        is_impersonal = is_empty(value) or value == field.default
+        if owner is not None and not (is_impersonal and owner._state.adding):
+            subject = owners.former_subject(field, owner, using)
+        if subject is None:
+            if is_impersonal or (
+                owner is not None and owners.is_stored(field, owner, value, using)
+            ):
+                return field.get_db_prep_value(value, connection)
+            raise InvalidSubject(_why_no_subject(field, owner), place=field.seal_context)
+    elif owner is not None and owners.on_delete_of(field):
         former = owners.former_subject(field, owner, using)
         if former and owners.is_left_to_placeholder(field, former, subject, using):
             subject = former
-    if subject is None:
-        if is_impersonal or (owner is not None and owners.is_stored(field, owner, value, using)):
-            return field.get_db_prep_value(value, connection)
-        raise InvalidSubject(_why_no_subject(field, owner), place=field.seal_context)
     key = _secret_for(field, subject, using)
     if key is None:
         if is_empty(value) and writes_plaintext(field.seal_context):

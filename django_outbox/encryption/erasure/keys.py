@@ -204,7 +204,7 @@ def secrets_for_writing(
     refuse_database(using)
     tenant = active_tenant()
     persons = {subject.digest(tenant): subject for subject in subjects}
-    found = {digest: _secret_in(row) for digest, row in newest_rows(persons, using).items()}
+    found = {digest: _secret_in(row) for digest, row in _read_newest(persons, using).items()}
     if missing := {digest: each for digest, each in persons.items() if digest not in found}:
         refuse_lost(missing.values())
         found |= _create_secrets(missing, using)
@@ -277,13 +277,16 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
 
 def _read_after_insert(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
     """Return what ``newest_rows()`` does, including the rows that made an INSERT do nothing."""
-    connection = connections[using]
-    if not (fresh_read := fresh_read_clause(connection)):
-        return newest_rows(digests, using)
-    table, found = connection.ops.quote_name(SubjectKey._meta.db_table), list[SubjectKey]()
+    return _read_newest(digests, using, fresh_read_clause(connections[using]))
+
+
+def _read_newest(digests: Iterable[str], using: str, clause: str = "") -> dict[str, SubjectKey]:
+    # A queryset cannot take a shared lock, and would take longer to build than to run.
+    table = connections[using].ops.quote_name(SubjectKey._meta.db_table)
+    found: list[SubjectKey] = []
     for part in in_chunks(digests):
         marks = ", ".join(["%s"] * len(part))
-        sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) {fresh_read}"
+        sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) {clause}"
         found += key_rows(using).raw(sql, part)
     return {row.digest: row for row in sorted(found, key=lambda row: row.generation)}
 

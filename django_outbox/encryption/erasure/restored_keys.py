@@ -121,7 +121,7 @@ def is_lost(person: Subject) -> bool:
 
 def refuse_lost(persons: Iterable[Subject]) -> None:
     """Raise ``JournalError`` if one of these persons, who have no key, was erased before a restore."""
-    if any(map(is_lost, persons)):
+    if _lost().key_ids_by_person and any(map(is_lost, persons)):
         raise JournalError(_LOST)
 
 

@@ -36,6 +36,7 @@ from django_outbox.encryption.masking import VerifiedValue, needs_key, searched_
 from django_outbox.encryption.subjects import Owned
 from django_outbox.foundation.orm.tables import all_rows
 
+_NO_TAGS = crypto.Tags()
 #: The attribute of a connection with the key of each record that its transaction holds.
 _HELD = "outbox_held_index_keys"
 #: The compiler of the UPDATE whose values are being encrypted.
@@ -49,7 +50,7 @@ def tags_for(field: Any, plaintext: bytes, using: str) -> crypto.Tags:
     __traceback_hide__ = True
     indexes, key = _once_per_insert(_indexes_and_key, field, using)
     if not indexes:
-        return crypto.Tags()
+        return _NO_TAGS
     tags: crypto.Tags = field.tags_under(key, plaintext, indexes)
     return tags
 
@@ -313,7 +314,7 @@ def drop_wrong_tags(field: Any, pk: Any, raw: str, using: str) -> None:
         tags = crypto.parse(raw).tags
         plaintext = field.decrypt(raw, keyring(), using)
         if tags != field.tags_under(keyring(INDEX).opening(tags.kid), plaintext):
-            _replace(field, pk, raw, _sealed(field, raw, plaintext, crypto.Tags(), using), using)
+            _replace(field, pk, raw, _sealed(field, raw, plaintext, _NO_TAGS, using), using)
 
 
 def loaded(field: Any, raw: str, using: str) -> str:
