@@ -303,14 +303,22 @@ class SubjectSecret:
         self.header = f"{SUBJECT_PREFIX}{key_id}."
         self._hmac: HMAC | None = None
 
-    def column_cipher(self, info: bytes) -> AESGCM:
-        """Return the cipher of one column. Setting up the HMAC is slow, so all columns share it."""
+    def cipher_and_data(self, context: str, tag: str | None, named: str) -> tuple[AESGCM, bytes]:
+        """Return the cipher of a column, and the authenticated data of a value with these tags."""
         __traceback_hide__ = True
+        info, before, after = _subject_format(context, tag is not None)
+        data = before + self.header.encode() + after
+        if named:
+            data = _data_with_named(self.header, context, tag, named)
+        elif tag is not None:
+            encoded = tag.encode()
+            data += struct.pack("<Q", len(encoded)) + encoded
+        # Setting up the HMAC is slow, so all columns share it.
         if self._hmac is None:
             self._hmac = HMAC(self.secret, _SHA256)
         derivation = self._hmac.copy()
         derivation.update(info)
-        return AESGCM(derivation.finalize())
+        return AESGCM(derivation.finalize()), data
 
     def __repr__(self) -> str:
         return f"<SubjectSecret {self.key_id}>"
@@ -333,27 +341,13 @@ def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
     return format_pae("field", context) + b"\x01", before, after
 
 
-def _subject_cipher(
-    key: SubjectSecret, context: str, tag: str | None, named: str
-) -> tuple[AESGCM, bytes]:
-    __traceback_hide__ = True
-    info, before, after = _subject_format(context, tag is not None)
-    data = before + key.header.encode() + after
-    if named:
-        data = _data_with_named(key.header, context, tag, named)
-    elif tag is not None:
-        encoded = tag.encode()
-        data += struct.pack("<Q", len(encoded)) + encoded
-    return key.column_cipher(info), data
-
-
 def seal_for_subject(
     plaintext: bytes, key: SubjectSecret, context: str, tag: str | None = None, named: str = ""
 ) -> str:
     """Encrypt a column value with a person's own key, and return the text to store."""
     __traceback_hide__ = True
     nonce = os.urandom(NONCE_BYTES)
-    aead, data = _subject_cipher(key, context, tag, named)
+    aead, data = key.cipher_and_data(context, tag, named)
     token = key.header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))
     return token + named if tag is None else f"{tag}{BAR}{token}{named}"
 
@@ -370,7 +364,7 @@ def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     named = ""
     if BEFORE_NAMED in encoded:
         encoded, named = _split_named(encoded)
-    aead, data = _subject_cipher(key, context, tag, named)
+    aead, data = key.cipher_and_data(context, tag, named)
     try:
         body = decode_bytes(encoded)
         return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)

@@ -71,6 +71,7 @@ from django_outbox.encryption.other_packages.event_tables import tracked_field
 from django_outbox.encryption.subjects import Erased, Owned, declaration, is_erased_in_message
 from django_outbox.foundation.libraries.loggers import lasting_logger
 lazy from django_outbox.encryption.erasure.fields import text_to_store
+lazy from django_outbox.encryption.erasure.reading import select_with_key
 
 logger = lasting_logger("django_outbox.encryption")
 
@@ -636,8 +637,6 @@ class EncryptedField(models.Field):
         # A subquery passes the stored text on, and the outermost query adds the key.
         if self.subject is None or compiler.query.subquery or carries_stored():
             return sql, params
-        from django_outbox.encryption.erasure.reading import select_with_key
-
         return select_with_key(self, compiler, sql, params)
 
     def get_lookup(self, lookup_name: str) -> Any:

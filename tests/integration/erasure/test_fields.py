@@ -139,6 +139,24 @@ def test_two_first_writers_end_with_one_key(commits):
     assert [each.integer for each in Nurse.objects.all()] == [7] * (1 + commits)
 
 
+@on_every_database
+def test_an_import_uses_the_key_that_another_writer_stored_first(monkeypatch):
+    monkeypatch.setattr("django_outbox.encryption.erasure.keys._ROWS_PER_INSERT", 2)
+    numbers = ["7", "null", 'a"b\\', "o'%s", "Zoë 😀"]
+    waiting = ["7"]
+
+    def overtake(execute, sql, *args):
+        if sql.startswith("INSERT") and "subjectkey" in sql and waiting:
+            nurse(waiting.pop())
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(overtake):
+        Nurse.objects.bulk_create(Nurse(number=each, text=each) for each in numbers)
+    assert [each.text for each in Nurse.objects.order_by("pk")] == [NURSE_VALUES["text"], *numbers]
+    subjects = SubjectKey.objects.values_list("subject", flat=True)
+    assert sorted(subjects) == sorted(f"nurse:{each}" for each in numbers)
+
+
 def test_a_value_without_a_person_is_refused():
     nurse()
     with pytest.raises(InvalidSubject):
