@@ -86,9 +86,11 @@ def test_every_kind_of_query_reads_values_and_keys_at_once():
 def test_a_write_fetches_each_key_once():
     ada = patient()
     assert queries(ada.save)[1] == 2
-    assert queries(lambda: patient("Bob"))[1] == 4
+    # Only MySQL needs a query to tell whether it has stored the new keys.
+    with_new_keys = 4 if connection.vendor == "mysql" else 3
+    assert queries(lambda: patient("Bob"))[1] == with_new_keys
     many = [Patient(name=f"p{number}") for number in range(30)]
-    assert queries(lambda: Patient.objects.bulk_create(iter(many)))[1] == 4
+    assert queries(lambda: Patient.objects.bulk_create(iter(many)))[1] == with_new_keys
     many = list(Patient.objects.order_by("pk"))
     for each in many:
         each.name = f"new {each.pk}"

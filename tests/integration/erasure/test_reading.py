@@ -14,7 +14,7 @@ from django_outbox.encryption.models import SubjectKey
 from tests.integration.encryption.conftest import put_stored, stored
 from tests.integration.erasure.conftest import destroy_key, patient
 from tests.integration.erasure.models import Patient, Visit
-from tests.support.databases import needs_postgresql, on_every_database
+from tests.support.databases import on_every_database
 from tests.support.plans import queries
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
@@ -109,17 +109,6 @@ def test_a_column_with_another_persons_key_does_not_use_the_rows_key(patients):
     put_stored(ada, "born", stored(ada, "name"))
     with pytest.raises(DecryptionFailed):
         ROWS.first()
-
-
-@needs_postgresql
-def test_an_import_does_not_read_its_new_keys_back():
-    many = [Patient(name="P") for _ in range(3)]
-    with CaptureQueriesContext(connection) as captured:
-        Patient.objects.bulk_create(many)
-    assert [each["sql"].split()[0] for each in captured if KEYS in each["sql"]] == [
-        "SELECT",
-        "INSERT",
-    ]
 
 
 def test_an_import_into_an_empty_table_asks_nothing_for_each_row(monkeypatch):
