@@ -130,6 +130,7 @@ def _register_operations() -> None:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
         register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
     register_expired("sent_numbers", on_use("operations.messages.sent_numbers.expired_numbers"))
+    register_expired("spare_ids", on_use("deliveries.replay_places.expired_spare_ids"))
     register_expired("audit_entries", on_use("operations.audit.expired"))
     register_expired("audited_messages", on_use("operations.audit_trail.expired"))
     if apps.is_installed("django_tenants"):

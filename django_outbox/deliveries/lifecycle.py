@@ -73,7 +73,7 @@ from django_outbox.deliveries import conditions
 from django_outbox.deliveries.conditions import OPEN, OPEN_STATUSES, UNLEASED
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import Stage, in_stage
-from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
+from django_outbox.deliveries.table import LEASE_GAP, DeliveryTable, NewDelivery, Statement
 from django_outbox.foundation.logs.text import storable_text
 from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
@@ -86,6 +86,7 @@ from django_outbox.models.paused import is_movable, lock_matching, locked_ids, l
 
 _NEVER_STARTED: Final = OPEN & Q(started_at=None)
 _NOT_RUNNING: Final = OPEN & (Q(is_running=False) | UNLEASED)
+_CAN_MOVE: Final = ~conditions.DONE & (~OPEN | _NOT_RUNNING)
 _TO_STOP: Final = Q(stop_requested_at__isnull=False)
 _MOVABLE: Final = Q(UNLEASED, is_paused=False, status=Status.PENDING)
 _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
@@ -202,11 +203,18 @@ class Move(NamedTuple):
     """How the replayed deliveries of one aggregate take the unused ids before its later ones."""
 
     new_ids: dict[int, int]
-    """The new id for each old one. This includes the waiting deliveries that belong between them."""
-    first_id: int
-    """The new id of the first replayed delivery."""
-    after: list[Place]
-    """The nearest deliveries that are after the unused ids now."""
+    """The new id for each old one, in order. This includes the waiting deliveries that belong between them."""
+    between: list[Place]
+    """Those waiting deliveries."""
+    ahead: list[Place]
+    """The later deliveries that are before the unused ids. They may stay there only if they are running."""
+    front: dict[Place, int]
+    """The new ids of the next deliveries, up to the first blocked one.
+
+    A claim that has read them before the move must not lease them after it, and does not find their old ids.
+    """
+    left: list[list[int]]
+    """The ranges of the ids that stay unused."""
 
 
 class Moved(NamedTuple):
@@ -308,13 +316,12 @@ LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY i
 _LOCK_BLOCKED: Final = """
 SELECT id, may_unblock FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
 """
-#: For each given ordering key, the pending delivery, and a blocked one that was claimed as a successor.
+#: For each given ordering key, the pending delivery, and whether a blocked one may have been claimed as a
+#: successor. Only a short backlog is searched for that here.
 _IN_TURN: Final = """
-SELECT anchor.destination_id, anchor.ordering_key, {first_pending}, {first_leased} FROM {keys}
-"""
-_LEASED_SUCCESSORS: Final = """
-SELECT id FROM {table} {order_index}
-WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND lease_token IS NOT NULL ORDER BY {first_by}
+SELECT anchor.destination_id, anchor.ordering_key, {first_pending},
+    coalesce({far_blocked}, {first_leased}) IS NOT NULL
+FROM {keys}
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
 FLAGGED: Final = """
@@ -484,11 +491,9 @@ class Lifecycle(DeliveryTable):
         ``spares`` says how many ids to leave unused after the replayed ones. Return the ranges of those.
         """
         with self._transaction() as cursor:
-            idle = self._lock_among(
-                chain(*later.values()), ~conditions.DONE & (~OPEN | _NOT_RUNNING)
-            )
+            idle = self._lock_among(chain(*later.values()), _CAN_MOVE)
             moves: list[Iterable[tuple[int, int | None]]] = []
-            firsts: dict[int, tuple[int, int]] = {}
+            starts: dict[int, tuple[int, int]] = {}
             for key, places in later.items():
                 last_busy = max((place.id for place in places if place.id not in idle), default=0)
                 movable = [place for place in places if place.id > last_busy]
@@ -496,10 +501,11 @@ class Lifecycle(DeliveryTable):
                 start, end = _ascending(order), order.index(replayed[key][-1].id) + 1
                 unused = repeat(None, spares.get(key, 0) if end < len(order) else 0)
                 moves.append(zip(repeat(key), chain(order[start:end], unused, order[end:])))
-                firsts[replayed[key][0].id] = (destination_id, key)
+                if moved := order[start:]:
+                    starts[min(moved) - 1] = (destination_id, key)
+            self._make_way(cursor, starts)
             ranges = self._give_new_ids(cursor, destination_id, chain(*moves))
-            self._make_way(cursor, firsts)
-            promoted, _ = self._promote(cursor, list(firsts.values()))
+            promoted, _ = self._promote(cursor, [(destination_id, key) for key in later])
             if promoted:
                 self.wake(promoted)
             return ranges
@@ -507,23 +513,35 @@ class Lifecycle(DeliveryTable):
     def move_to_spare_ids(self, destination_id: int, moves: Mapping[int, Move]) -> set[int]:
         """Do the work of ``move_ahead()`` with ids that it has left unused, and return the keys done.
 
-        ``moves`` is by ordering key. An aggregate is skipped if a worker or a requeue has reached its
-        deliveries after those ids.
+        ``moves`` is by ordering key. A later delivery after those ids may be running. The replayed ones
+        then wait for the end of its attempt, like requeued ones.
         """
         with self._transaction() as cursor:
-            is_untouched = Q(lease_token=None) & (OPEN & Q(may_unblock=False) | conditions.DEAD)
-            free = self._lock_among(chain(*(it.after for it in moves.values())), is_untouched)
-            moves = {key: it for key, it in moves.items() if all(at.id in free for at in it.after)}
+            places = (chain(it.ahead, it.between, it.front) for it in moves.values())
+            idle = self._lock_among(chain(*places), _CAN_MOVE)
+            moves = {
+                key: move
+                for key, move in moves.items()
+                if all(it.id in idle for it in move.between)
+                and not any(it.id in idle for it in move.ahead)
+            }
             if not moves:
                 return set()
-            pending: set[int] = set()
-            for ids in chunks([place.id for move in moves.values() for place in move.after]):
-                rows = self._rows.filter(self.database.has_pk_in(ids))
-                states: Any = rows.values_list("ordering_key", "status")
-                pending.update(key for key, status in states if status == Status.PENDING)
-            for pairs in chunks([pair for move in moves.values() for pair in move.new_ids.items()]):
+            starts = {min(it.new_ids.values()): (destination_id, key) for key, it in moves.items()}
+            waiting = self._make_way(cursor, starts)
+            new_ids: dict[int, int] = {}
+            flagged: list[int] = []
+            for move in moves.values():
+                new_ids |= move.new_ids
+                if all(it.id in idle for it in move.front):
+                    new_ids |= {place.id: pk for place, pk in move.front.items()}
+                ids = list(move.new_ids.values())
+                if ids[0] in waiting:  # These lead the search for leases to the running delivery.
+                    flagged += ids[::LEASE_GAP]
+            for pairs in chunks(list(new_ids.items())):
                 self._renumber(cursor, dict(pairs))
-            self._make_way(cursor, {moves[key].first_id: (destination_id, key) for key in pending})
+            for chunk in chunks(flagged):
+                self._rows.filter(self.database.has_pk_in(chunk)).update(may_unblock=True)
             promoted, _ = self._promote(cursor, [(destination_id, key) for key in moves])
             if promoted:
                 self.wake(promoted)
@@ -632,8 +650,8 @@ class Lifecycle(DeliveryTable):
     def _make_way(self, cursor: CursorWrapper, requeued: Mapping[int, tuple[int, int]]) -> set[int]:
         """Block the later deliveries of these aggregates, and take their leases away.
 
-        ``requeued`` has the destination id and ordering key of each requeued delivery, by id. Return
-        the ids of those that must wait, because a later delivery is running or locked.
+        ``requeued`` has the destination id and ordering key of each requeued delivery, by its id or that of
+        its future place. Return the ids of those that must wait, because a later delivery is running or locked.
         """
         if not requeued:
             return set()
@@ -660,18 +678,17 @@ class Lifecycle(DeliveryTable):
         The argument and the result both map ids to (destination id, ordering key) pairs.
         """
         first_ids = {key: pk for pk, key in sorted(requeued.items(), reverse=True)}
-        later: dict[int, tuple[int, int]] = {}
+        found: dict[int, tuple[int, int]] = {}
+        starts: dict[tuple[int, int], int] = {}
         cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first_ids))])
-        for destination_id, ordering_key, pending_id, leased_id in cursor.fetchall():
+        for destination_id, ordering_key, pending_id, may_have_leased in cursor.fetchall():
             key = (destination_id, ordering_key)
-            ids = []
             if pending_id:
-                ids.append(pending_id)
-            if leased_id:
-                cursor.execute(self._sql(_LEASED_SUCCESSORS), [destination_id, ordering_key])
-                ids += [pk for (pk,) in cursor.fetchall()]
-            later |= {pk: key for pk in ids if pk > first_ids[key]}
-        return later
+                found[pending_id] = key
+            if may_have_leased:
+                starts[key] = first_ids[key]
+        found |= self._leased_successors(cursor, starts)
+        return {pk: key for pk, key in found.items() if pk > first_ids[key]}
 
     def _promote(
         self, cursor: CursorWrapper, keys: Collection[tuple[int, int]], ready: Collection[int] = ()

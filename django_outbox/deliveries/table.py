@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
@@ -67,16 +68,21 @@ FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 _FIRST: Final = """(
     SELECT id FROM {table} {order_index}
     WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
-    ORDER BY {first_by} LIMIT 1
+    ORDER BY {first_by} LIMIT 1{offset}
 )"""
 _HEADS: Final = "SELECT {first_pending}, {first_blocked} FROM {keys}"
 _BLOCKED_BESIDE: Final = """
 SELECT * FROM (
-    SELECT id FROM {table} {order_index}
+    SELECT {columns} FROM {table} {order_index}
     WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND id {side} %s
     ORDER BY {order} LIMIT %s
 ) AS blocked
 """
+_LEASE_COLUMNS: Final = (
+    "id, destination_id, ordering_key, lease_token IS NOT NULL AS is_leased, may_unblock"
+)
+#: A search for leased successors ends after this many deliveries in a row without a lease or ``may_unblock``.
+LEASE_GAP: Final = 8
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS: Final = 200
 
@@ -142,10 +148,40 @@ class DeliveryTable(ABC):
         ``ids`` has that id for each ordering key.
         """
         order = self._words["last_by" if below else "first_by"]
-        sql = self._sql(_BLOCKED_BESIDE, side="<" if below else ">", order=order)
+        sql = self._sql(_BLOCKED_BESIDE, columns="id", side="<" if below else ">", order=order)
         queries = [(sql, [destination_id, key, pk, rows]) for key, pk in ids.items()]
         with self.database.connection.cursor() as cursor:
             return [pk for (pk,) in union(cursor, queries)]
+
+    def _leased_successors(
+        self, cursor: CursorWrapper, starts: Mapping[tuple[int, int], int]
+    ) -> dict[int, tuple[int, int]]:
+        """Return the destination id and ordering key of each leased, blocked delivery after ``starts``, by id.
+
+        ``starts`` has an id for each such pair. No index has the leases, but a claim takes the first blocked
+        deliveries, and those that are put before them later have ``may_unblock``. So the backlog is not read.
+        """
+        order = self._words["first_by"]
+        sql = self._sql(_BLOCKED_BESIDE, columns=_LEASE_COLUMNS, side=">", order=order)
+        leased: dict[int, tuple[int, int]] = {}
+        rows = 2 * LEASE_GAP
+        while starts:
+            found = union(cursor, [(sql, [*key, pk, rows]) for key, pk in starts.items()])
+            read = defaultdict[tuple[int, int], list[int]](list)
+            marked: set[int] = set()
+            for pk, destination_id, ordering_key, is_leased, may_unblock in sorted(found):
+                read[destination_id, ordering_key].append(pk)
+                if is_leased:
+                    leased[pk] = (destination_id, ordering_key)
+                if is_leased or may_unblock:
+                    marked.add(pk)
+            starts = {
+                key: ids[-1]
+                for key, ids in read.items()
+                if len(ids) == rows and not marked.isdisjoint(ids[-LEASE_GAP:])
+            }
+            rows *= 2
+        return leased
 
     def _on(
         self,
@@ -236,7 +272,9 @@ class DeliveryTable(ABC):
             "first_leased": f"{words['is_blocked']} AND lease_token IS NOT NULL",
         }
         for name, condition in conditions.items():
-            words[name] = _FIRST.format(condition=condition, **words)
+            words[name] = _FIRST.format(condition=condition, offset="", **words)
+        offset = f" OFFSET {LEASE_GAP}"
+        words["far_blocked"] = _FIRST.format(condition=words["is_blocked"], offset=offset, **words)
         return words
 
     def _has_status(self, status: str) -> str:
