@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import Case, Q, When
 
 from django_outbox.databases import database_for
 from django_outbox.deliveries.fan_out import fan_out
@@ -63,9 +63,12 @@ def deliver_again(
             # The lock keeps pruning from deleting a message before its new delivery is committed.
             stored = OutboxMessage.objects.using(using).select_for_update()
             wanted = stored.filter(message_id__in=[message.id for message in messages])
-            found = set(wanted.values_list("message_id", flat=True))
-            withdrawn = wanted.filter(in_stage(OutboxMessage, Stage.WITHDRAWN))
-            ids = found - set(withdrawn.values_list("message_id", flat=True))
+            # In a WHERE clause, the stage could make the database read all pending messages.
+            is_withdrawn = Case(
+                When(in_stage(OutboxMessage, Stage.WITHDRAWN), then=True), default=False
+            )
+            found = dict(wanted.values_list("message_id", is_withdrawn))
+            ids = {message_id for message_id, is_so in found.items() if not is_so}
             own = Delivery.objects.using(using).filter(
                 message_id__in=ids, destination=destination_id
             )
@@ -79,7 +82,7 @@ def deliver_again(
             store.note_successes(new, {key: time for key, time in last_successes.items() if time})
             store.note_requeued(new.filter(_IS_DURABLE))
             keep_order(new.exclude(IS_CALL.where), destination_id)
-            return found
+            return set(found)
 
     return database.retrying(deliver)
 
