@@ -23,7 +23,7 @@ from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
 from django_outbox.operations.audit_trail import acting_as
-from django_outbox.operations.messages.last_runs import remembering_runs
+from django_outbox.operations.messages.replay_memory import as_json, remembering
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
@@ -34,6 +34,8 @@ _ABANDONED: Final = "Not continued within a day."
 #: The key under which ``AuditEntry.plan`` stores a bulk action's filters. They may identify a
 #: person, so they are removed when the action ends.
 SELECTION: Final = "selection"
+#: The key for what a replay remembers between requests. It has hashes of aggregates, and is removed too.
+_MEMORY: Final = "memory"
 
 
 class _LeaseLostError(Exception):
@@ -134,8 +136,10 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
 
 def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> None:
     try:
-        with acting_as(entry), remembering_runs():
+        with acting_as(entry), remembering(step.plan.get(_MEMORY)) as memory:
             is_complete = entry.outcome == AuditOutcome.UNFINISHED and work(step)
+        if not is_complete and (stored := as_json(memory)):
+            step.record(0, 0, **{_MEMORY: stored})
     except _LeaseLostError:
         return
     except Exception as error:
@@ -156,7 +160,11 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
     The changes that it has made are not undone. The entry is reloaded from the database. A cancelled
     action stays ``is_busy()`` until the step that is running has added what it changed to the count.
     """
-    plan = {name: value for name, value in (entry.plan or {}).items() if name != SELECTION}
+    plan = {
+        name: value
+        for name, value in (entry.plan or {}).items()
+        if name not in (SELECTION, _MEMORY)
+    }
     busy = F("busy_until") if outcome == AuditOutcome.CANCELLED else None
     _unfinished(entry).update(
         outcome=outcome, details=storable(details), plan=plan, busy_until=busy, updated_at=now()

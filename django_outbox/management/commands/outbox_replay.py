@@ -24,7 +24,7 @@ from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.operations.audit import described
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.forgotten import Include
-from django_outbox.operations.messages.last_runs import remembering_runs
+from django_outbox.operations.messages.replay_memory import remembering
 from django_outbox.operations.messages.replay_to_consumer import (
     FORGET_BY_HAND,
     forced_consumer,
@@ -115,7 +115,7 @@ class Command(ActionCommand):
         self._receiver = _receiver_in(options)
         super().handle(*args, **options)
 
-    @remembering_runs()
+    @remembering()
     def run(self) -> None:
         receiver = self._receiver
         selection = replace(selection_from(self.options, REPLAY.statuses), with_sent=True)

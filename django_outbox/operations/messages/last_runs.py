@@ -7,55 +7,27 @@ each batch. It therefore reads a long aggregate only once, and afterwards only w
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import timedelta
 from typing import Any
 
 from django.db import connections
 from django.db.models import Case, Count, Max, OuterRef, Q, Subquery, When
 
-from django_outbox.databases import set_to
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import conditions
 from django_outbox.deliveries.store import of_message
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.operations.messages.replay_memory import LONG, seen_at
 
-#: An aggregate with fewer later messages than this is read again for each batch, which takes no memory.
-LONG = 20
 #: A delivery's end is visible this long after its ``finished_at`` at the latest.
 _COMMIT = timedelta(seconds=1)
 _HAS_RUN = conditions.DONE | conditions.STARTED | ~Q(succeeded_at=None)
 
 #: The ordering key, the topic and the primary key of a message that has run.
 type _Run = tuple[int, str, int]
-
-
-@dataclass(slots=True)
-class _Seen:
-    """What one pass over the outbox has found for the long aggregates of one destination."""
-
-    after: int = 0
-    """The primary key at which the previous batch began."""
-    read_at: datetime | None = None
-    last: dict[int, dict[str, int]] = field(default_factory=dict)
-    """The primary key of the last message that has run, by ordering key and topic."""
-
-
-_seen: ContextVar[dict[tuple[str, int], _Seen] | None] = ContextVar(
-    "django_outbox_seen_runs", default=None
-)
-
-
-@contextmanager
-def remembering_runs() -> Iterator[None]:
-    """Within the block, let ``last_runs()`` read each long aggregate only once for ascending batches."""
-    with set_to(_seen, {}):
-        yield
 
 
 def last_runs(
@@ -69,7 +41,10 @@ def last_runs(
 
     ``aggregates`` has the aggregate id for each ordering key. Only topics that the receiver ``takes`` count.
     """
-    seen = _seen_before(destination_id, after, using)
+    seen = seen_at(destination_id)
+    if after <= seen.after:  # The action after a preview starts again.
+        seen.last = {}
+    seen.after = after
     known = [key for key in aggregates if key in seen.last]
     unknown = {id_ for key, id_ in aggregates.items() if key not in seen.last}
     now = as_parameter(read_clock(using), connections[using])
@@ -92,18 +67,6 @@ def last_runs(
         if key in aggregates and pk > after and takes(topic):
             last[key] = max(pk, last.get(key, 0))
     return last
-
-
-def _seen_before(destination_id: int, after: int, using: str) -> _Seen:
-    """Return what the earlier batches have found. The action after a preview starts again."""
-    by_destination = _seen.get()
-    if by_destination is None:
-        return _Seen()
-    seen = by_destination.get((using, destination_id))
-    if seen is None or after <= seen.after:
-        seen = by_destination[using, destination_id] = _Seen()
-    seen.after = after
-    return seen
 
 
 def _read_messages(

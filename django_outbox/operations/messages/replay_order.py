@@ -6,12 +6,12 @@ An event is later if its row in the outbox has a higher id. That is also the ord
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
-from functools import cache
+from functools import cache, partial
 from uuid import UUID
 
-from django.db.models import Max, OuterRef, Q, QuerySet
+from django.db.models import Count, Max, OuterRef, Q, QuerySet
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
@@ -27,6 +27,7 @@ from django_outbox.deliveries.replay_places import keys_with_later
 from django_outbox.deliveries.store import of_message
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.orm.transactions import on_commit
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
@@ -47,40 +48,68 @@ from django_outbox.operations.messages.forgotten import (
 from django_outbox.operations.messages.last_runs import last_runs
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.received_replays import destinations_of_received
+from django_outbox.operations.messages.replay_memory import LONG, seen_at
 from django_outbox.operations.receivers import publishers_of
 
 #: PostgreSQL has one index for the aggregates of each of these two groups.
 _IS_PENDING = Q(status="pending", attempts=0) | Q(status="pending", attempts__gt=0)
+_IS_NEW = Q(replayed_at=None)
+
+#: The type and the id of an aggregate.
+type _Aggregate = tuple[str, str]
 
 
 def deliver_ahead(rows: OutboxMessageQuerySet) -> None:
     """Give the events of a replay to all consumers their deliveries now, if later events are waiting.
 
-    ``rows`` is a chunk that has just become pending. A relay would put it behind those events.
+    ``rows`` is a chunk that has just become pending. A relay would put it behind those events. An aggregate
+    with many pending events gets its deliveries in any case, or each later chunk would have to read them.
     """
     using = rows.db
     events = _ordered_events(rows)
-    if not events:
-        return
-    aggregates = {message.aggregate_id for message in events.values()}
-    pending = OutboxMessage.objects.using(using).exclude(aggregate_id="")
-    pending = pending.filter(_IS_PENDING, aggregate_id__in=aggregates).order_by()
-    new = pending.filter(replayed_at=None, id__gt=min(events))
-    by_aggregate = new.values_list("aggregate_type", "aggregate_id").annotate(Max("id"))
-    last_new = {(type_, id_): pk for type_, id_, pk in by_aggregate}
-    for destination_id, own in sorted(_by_consumer(events, using).items()):
-        firsts = {ordering_key_of(own[pk]): pk for pk in sorted(own, reverse=True)}
-        waiting = keys_with_later(
-            destination_id, {it: pk for it, pk in firsts.items() if it}, using
-        )
+    by_consumer = _by_consumer(events, using)
+    keys = {pk: key for pk, it in events.items() if (key := ordering_key_of(it)) is not None}
+    unknown = {
+        _aggregate_of(message)
+        for destination_id, own in by_consumer.items()
+        for pk, message in own.items()
+        if keys[pk] not in seen_at(destination_id).ahead
+    }
+    last_new, lengths = _pending_beside(events, unknown, using)
+    for destination_id, own in sorted(by_consumer.items()):
+        ahead = seen_at(destination_id).ahead
+        unchecked = {pk: message for pk, message in own.items() if keys[pk] not in ahead}
+        firsts = {keys[pk]: pk for pk in sorted(unchecked, reverse=True)}
+        waiting = keys_with_later(destination_id, firsts, using) if firsts else set()
+        long = {keys[pk] for pk, it in unchecked.items() if lengths[_aggregate_of(it)] >= LONG}
         behind = {
             _aggregate_of(message)
-            for pk, message in own.items()
-            if ordering_key_of(message) in waiting or pk < last_new.get(_aggregate_of(message), 0)
+            for pk, message in unchecked.items()
+            if keys[pk] in waiting or keys[pk] in long or pk < last_new[_aggregate_of(message)]
         }
-        if behind:
-            # This includes earlier chunks, which this one would otherwise pass.
-            _deliver_missing(pending.exclude(replayed_at=None), behind, destination_id)
+        # This includes earlier chunks, which this one would otherwise pass.
+        missing = _undelivered(behind, destination_id, using)
+        _deliver({*missing, *(own.keys() - unchecked)}, destination_id, using)
+        if long:
+            on_commit(partial(ahead.update, long), using)
+
+
+def _pending_beside(
+    events: Mapping[int, Message], aggregates: Collection[_Aggregate], using: str
+) -> tuple[Counter[_Aggregate], Counter[_Aggregate]]:
+    """Describe the aggregates' pending messages, apart from these events.
+
+    Return the primary key of the last one that is not a replay, or 0, and their number.
+    """
+    last_new = Counter[_Aggregate]()
+    lengths = Counter[_Aggregate]()
+    groups = _pending_of(aggregates, using).values_list("aggregate_type", "aggregate_id")
+    last = Max("id", filter=_IS_NEW, default=0)
+    for type_, id_, pk, number in groups.annotate(last=last, number=Count("id")):
+        last_new[type_, id_] = pk
+        lengths[type_, id_] = number
+    lengths.subtract(map(_aggregate_of, events.values()))
+    return last_new, lengths
 
 
 def deliver_owed(skipped: Skipped, using: str) -> None:
@@ -92,30 +121,36 @@ def deliver_owed(skipped: Skipped, using: str) -> None:
     for destination_id, ids in sorted(skipped.owed.items()):
         owed = messages.filter(message_id__in=ids)
         aggregates = set(map(_aggregate_of, _ordered_events(owed).values()))
-        replayed = messages.exclude(aggregate_id="").exclude(replayed_at=None)
-        replayed = replayed.filter(_IS_PENDING, aggregate_id__in={id_ for _type, id_ in aggregates})
-        events = _ordered_events(replayed)
+        missing = _undelivered(aggregates, destination_id, using)
+        _deliver({*missing, *owed.values_list("id", flat=True)}, destination_id, using)
+
+
+def _pending_of(aggregates: Collection[_Aggregate], using: str) -> OutboxMessageQuerySet:
+    """Return the pending messages with the ids of these aggregates, whatever their type is."""
+    rows = OutboxMessage.objects.using(using).exclude(aggregate_id="").order_by()
+    return rows.filter(_IS_PENDING, aggregate_id__in={id_ for _type, id_ in aggregates})
+
+
+def _undelivered(aggregates: Collection[_Aggregate], destination_id: int, using: str) -> list[int]:
+    """Return the primary keys of the aggregates' pending replays that the destination gets, but lacks so far."""
+    own = Delivery.objects.filter(destination_id=destination_id, message_id=OuterRef("message_id"))
+    rows = _pending_of(aggregates, using).filter(~_IS_NEW, has_none(own))
+    found: list[int] = []
+    for pks in chunks(list(rows.values_list("id", flat=True))):
+        events = _ordered_events(OutboxMessage.objects.using(using).filter(id__in=pks))
         events = {pk: it for pk, it in events.items() if _aggregate_of(it) in aggregates}
         places = _by_consumer(events, using) | _by_publisher(events, using)
-        for pks in chunks(
-            sorted({*places.get(destination_id, ()), *owed.values_list("id", flat=True)})
-        ):
-            for part in in_parts(messages.filter(id__in=pks)):
-                deliver_again(part, destination_id, using, verb=Verb.REPLAY)
+        found += places.get(destination_id, ())
+    return found
 
 
-def _deliver_missing(
-    rows: OutboxMessageQuerySet, aggregates: Collection[tuple[str, str]], destination_id: int
-) -> None:
-    own = Delivery.objects.filter(destination_id=destination_id, message_id=OuterRef("message_id"))
-    events = _ordered_events(rows.filter(has_none(own)))
-    events = {pk: message for pk, message in events.items() if _aggregate_of(message) in aggregates}
-    for pks in chunks(sorted(_by_consumer(events, rows.db)[destination_id])):
-        for messages in in_parts(OutboxMessage.objects.using(rows.db).filter(id__in=pks)):
-            deliver_again(messages, destination_id, rows.db, verb=Verb.REPLAY)
+def _deliver(pks: Collection[int], destination_id: int, using: str) -> None:
+    for chunk in chunks(sorted(pks)):
+        for messages in in_parts(OutboxMessage.objects.using(using).filter(id__in=chunk)):
+            deliver_again(messages, destination_id, using, verb=Verb.REPLAY)
 
 
-def _aggregate_of(message: Message) -> tuple[str, str]:
+def _aggregate_of(message: Message) -> _Aggregate:
     return message.aggregate_type, message.aggregate_id
 
 

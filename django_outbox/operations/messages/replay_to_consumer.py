@@ -64,10 +64,10 @@ from django_outbox.operations.messages.forgotten import (
     forgotten_among,
     letters_among,
 )
-from django_outbox.operations.messages.last_runs import remembering_runs
 from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.outcomes import has_delivery
 from django_outbox.operations.messages.received_replays import had_by
+from django_outbox.operations.messages.replay_memory import remembering
 from django_outbox.operations.messages.replay_order import passed_among, passed_at_publisher
 from django_outbox.operations.messages.search import MessageSearch
 from django_outbox.operations.messages.selection import every_message
@@ -392,7 +392,7 @@ class Sent:
     """The number of messages skipped because the consumer has run later events of their aggregate."""
 
 
-@remembering_runs()
+@remembering()
 def replay_to_consumer(
     messages: Messages,
     name: str,
