@@ -23,9 +23,13 @@ from django_outbox.operations.messages.replay_order import deliver_owed
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
+from tests.support.celery_shop import PATH, shop
 from tests.support.costs import analyze, cost_of
 from tests.support.databases import on_every_database
+from tests.support.receiving import STORING, foreign, receive
 from tests.support.threads import elsewhere
+
+__all__ = ["shop"]
 
 pytestmark = [on_every_database, pytest.mark.slow]
 
@@ -355,3 +359,20 @@ def test_a_requeue_reads_neither_its_earlier_batches_nor_the_backlog(long_histor
     requeue(pks[48:300] + pks[308:])
     assert requeue(pks[300:308]) <= 2 * early
     assert_in_order()
+
+
+def test_a_batch_of_received_events_does_not_read_the_whole_outbox(project, shop, outbox_settings):
+    if connection.vendor == "postgresql":
+        pytest.skip("PostgreSQL scans a table of this size")
+    outbox_settings(CELERY={"APP": PATH, **STORING})
+    declare("state")
+
+    def cost_with_further(number):
+        receive(*(foreign(aggregate=n) for n in range(number)))
+        own().update(status=Status.DONE)
+        analyze()
+        ids = stored_ids()[-2:]
+        return cost_of(lambda: replay_to_all(ids))
+
+    small = cost_with_further(50)
+    assert cost_with_further(600) <= 1.3 * small

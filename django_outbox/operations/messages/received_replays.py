@@ -76,8 +76,9 @@ def replay_received(ids: Collection[UUID], using: str) -> int:
             by_consumer[each.pk].append(message_id)
         if destinations:
             replayed.append(message_id)
-    # This locks the events before any destination, as a reader does.
-    number = lifecycle.note_replay(_received(replayed, using))
+    # This locks the events before any destination, as a reader does. MySQL updates only along the primary key.
+    pks = list(_received(replayed, using).values_list("id", flat=True))
+    number = lifecycle.note_replay(OutboxMessage.objects.using(using).filter(id__in=pks))
     for pk, own in sorted(by_consumer.items()):
         for messages in in_parts(_received(own, using)):
             deliver_again(messages, pk, using, verb=Verb.REPLAY)
