@@ -7,11 +7,13 @@ deleted or reset before it can be delivered again.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Any
 from uuid import UUID
 
-from django.db.models import Case, Q, When
+from django.db.models import Case, Q, QuerySet, When
 
 from django_outbox.databases import database_for
+from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.fan_out import fan_out
 from django_outbox.deliveries.lifecycle import LAST_SUCCESS
 from django_outbox.deliveries.recovery.rules import Verb, may
@@ -42,7 +44,7 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
     ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
     if ids:
         rows = Delivery.objects.using(using).filter(message_id__in=message_ids, destination__in=ids)
-        _clear(rows.filter(may(Verb.REPLAY, Delivery)))
+        _clear(rows, Verb.REPLAY)
 
 
 def deliver_again(
@@ -63,17 +65,14 @@ def deliver_again(
             # The lock keeps pruning from deleting a message before its new delivery is committed.
             stored = OutboxMessage.objects.using(using).select_for_update()
             wanted = stored.filter(message_id__in=[message.id for message in messages])
-            # In a WHERE clause, the stage could make the database read all pending messages.
-            is_withdrawn = Case(
-                When(in_stage(OutboxMessage, Stage.WITHDRAWN), then=True), default=False
-            )
-            found = dict(wanted.values_list("message_id", is_withdrawn))
-            ids = {message_id for message_id, is_so in found.items() if not is_so}
+            found = set(wanted.values_list("message_id", flat=True))
+            is_withdrawn = in_stage(OutboxMessage, Stage.WITHDRAWN)
+            ids = found.difference(_ids_where(wanted, is_withdrawn, "message_id"))
             own = Delivery.objects.using(using).filter(
                 message_id__in=ids, destination=destination_id
             )
             last_successes = dict(own.values_list("message_id", LAST_SUCCESS))
-            _clear(own.filter(may(verb, Delivery)))
+            _clear(own, verb)
             kept = list(own.values_list("pk", flat=True))
             pairs = [(message, [destination_id]) for message in messages if message.id in ids]
             fan_out(pairs, using=using)
@@ -82,16 +81,23 @@ def deliver_again(
             store.note_successes(new, {key: time for key, time in last_successes.items() if time})
             store.note_requeued(new.filter(_IS_DURABLE))
             keep_order(new.exclude(IS_CALL.where), destination_id)
-            return set(found)
+            return found
 
     return database.retrying(deliver)
 
 
-def _clear(deliveries: DeliveryQuerySet) -> None:
+def _clear(deliveries: DeliveryQuerySet, verb: Verb) -> None:
     # Finished deliveries are created anew, so that they are in order with those that were pruned or never
     # existed. A dead one keeps its place, because later deliveries may be waiting for it. That of a durable
     # call is kept too, because its number of requeues decides about the call's expiry and revoke.
     is_kept = Q(status=Status.DEAD) | _IS_DURABLE
     store = store_for(deliveries.db)
-    store.delete(deliveries.exclude(is_kept))
-    store.reset(deliveries)
+    store.delete_by_id(_ids_where(deliveries, may(verb, Delivery) & ~is_kept))
+    for chunk in chunks(_ids_where(deliveries, may(verb, Delivery))):
+        store.reset(Delivery.objects.filter(store.database.has_pk_in(chunk)))
+
+
+def _ids_where(rows: QuerySet[Any], condition: Q, column: str = "id") -> list[Any]:
+    # In a WHERE clause, a status could make the database read all rows that have it, for each batch.
+    matches = Case(When(condition, then=True), default=False)
+    return sorted(id_ for id_, is_so in rows.values_list(column, matches) if is_so)

@@ -150,9 +150,7 @@ FAULTS = {
         "relay", 'default=F("created_at")', "default=DatabaseNow()"
     ),
     "replay-revives-discarded-deliveries": Fault(
-        "operator",
-        "_clear(rows.filter(may(Verb.REPLAY, Delivery)))",
-        "_clear(rows.filter(may(Verb.RESEND, Delivery)))",
+        "operator", "_clear(rows, Verb.REPLAY)", "_clear(rows, Verb.RESEND)"
     ),
     "pruning-ignores-deliveries": Fault("worker", "unneeded=has_none(deliveries)", "unneeded=None"),
     "released-deliveries-forget-their-start": Fault(
