@@ -536,11 +536,12 @@ class EncryptedField(models.Field):
             return None
         __traceback_hide__ = True
         wrapped = None
-        if type(value) is persons.Selected:
-            value, wrapped, key = value.stored, value.wrapped, value.key
-            if key is not None:
+        if type(value) is tuple:
+            value, key = value
+            wrapped = key.wrapped
+            if key.secret is not None:
                 try:
-                    plaintext = crypto.open_for_subject(value, key, self.seal_context)
+                    plaintext = crypto.open_for_subject(value, key.secret, self.seal_context)
                 except DecryptionFailed:
                     pass  # decrypt() also tries the context of a history table's original.
                 else:
@@ -572,7 +573,8 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         try:
             decrypted = self.from_plaintext(plaintext)
-            if decrypted == MASK or overwrites.has_mask(decrypted):
+            looks_masked = isinstance(decrypted, str) and MASK in decrypted
+            if looks_masked and (decrypted == MASK or overwrites.has_mask(decrypted)):
                 return SavedMask(decrypted)
             return decrypted
         except ValueError:

@@ -63,6 +63,30 @@ def is_empty(value: Any) -> bool:
 # Writing.
 
 
+#: For each instance, by its ``id()``, the person's id that was last seen in it, and that person.
+type _Persons = dict[int, tuple[Any, Subject | None]]
+
+
+class _Column:
+    """The column with the ids of an encrypted field's persons, during one write."""
+
+    def __init__(self, field: Any, persons: _Persons) -> None:
+        self._field = field
+        self._persons = persons
+        self._attname = subject_column(field).attname
+        #: Whether the rows of a deleted person get the id of a placeholder.
+        self.has_placeholder = owners.on_delete_of(field) is not None
+
+    def subject(self, instance: Model) -> Subject | None:
+        """Return the person who owns the field's value in the instance, or None if no id is set."""
+        identifier = getattr(instance, self._attname)
+        known = self._persons.get(id(instance))
+        if known is None or known[0] is not identifier:
+            known = (identifier, subject_named(self._field, identifier))
+            self._persons[id(instance)] = known
+        return known[1]
+
+
 class _Write:
     """A cache of per-person keys for one ``save()``, ``bulk_create()`` or ``bulk_update()``."""
 
@@ -73,19 +97,15 @@ class _Write:
         #: For each database and tenant, the keys of the persons.
         self._secrets: dict[tuple[str, str], dict[Subject, SubjectSecret | None]] = {}
         self._verified: set[str] = set()
-        #: For each ``subject`` option and instance, the id that was last seen, and its person.
-        self._persons: dict[tuple[str, str], dict[int, tuple[Any, Subject | None]]] = defaultdict(
-            dict
-        )
+        self._persons: dict[tuple[str, str], _Persons] = defaultdict(dict)
+        self._columns: dict[int, _Column] = {}
 
-    def subject(self, field: Any, instance: Model) -> Subject | None:
-        """Return the person who owns this field's value in the instance, or None if no id is set."""
-        identifier = getattr(instance, subject_column(field).attname)
-        persons = self._persons[field.subject]
-        known = persons.get(id(instance))
-        if known is None or known[0] is not identifier:
-            known = persons[id(instance)] = (identifier, subject_named(field, identifier))
-        return known[1]
+    def column(self, field: Any) -> _Column:
+        """Return what this write knows about the column with the ids of the field's persons."""
+        column = self._columns.get(id(field))
+        if column is None:
+            column = self._columns[id(field)] = _Column(field, self._persons[field.subject])
+        return column
 
     def secret(self, subject: Subject, using: str) -> SubjectSecret | None:
         """Return the person's key, or None if they are erased. A missing key is created.
@@ -107,15 +127,15 @@ class _Write:
         return key
 
     def _subjects(self) -> Iterator[Subject]:
-        fields_by_option = defaultdict(list)
+        by_option = defaultdict(list)
         for field in self.fields:
-            fields_by_option[field.subject].append(field)
+            by_option[field.subject].append((field.attname, self.column(field)))
         for instance in self.instances:
             values = vars(instance)
-            for fields in fields_by_option.values():
-                for field in fields:
-                    if needs_key(values.get(field.attname)):
-                        if subject := self.subject(field, instance):
+            for fields in by_option.values():
+                for attname, column in fields:
+                    if needs_key(values.get(attname)):
+                        if subject := column.subject(instance):
                             yield subject
                         break  # The other fields have the same person.
 
@@ -138,7 +158,10 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
     __traceback_hide__ = True
     owner = owner or _raw_owner(field, value)
     using = connection.alias
-    subject = None if owner is None else _current_write().subject(field, owner)
+    column, subject = None, None
+    if owner is not None:
+        column = _current_write().column(field)
+        subject = column.subject(owner)
     if type(value) is StoredValue and not crypto.is_per_subject(value.raw):
         # A fixture from before the subject was declared must not bring an erased person back.
         if field.is_clear(value.raw, using):
@@ -166,7 +189,7 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
             ):
                 return field.get_db_prep_value(value, connection)
             raise InvalidSubject(_why_no_subject(field, owner), place=field.seal_context)
-    elif owner is not None and owners.on_delete_of(field):
+    elif owner is not None and column is not None and column.has_placeholder:
         former = owners.former_subject(field, owner, using)
         if former and owners.is_left_to_placeholder(field, former, subject, using):
             subject = former

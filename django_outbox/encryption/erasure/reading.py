@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
@@ -27,7 +26,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.keys.persons import (
     KEY_SEPARATOR,
-    Selected,
+    SelectedKey,
     in_chunks,
     split_selected,
     unwrap,
@@ -158,31 +157,27 @@ def _with_keys(rows: Iterable[Any], positions: list[int], connection: Any) -> It
 def _unwrap_keys(row: list[Any], positions: list[int]) -> bool:
     """Decrypt each key of the row once, and pair the values with it. Return whether none is missing."""
     __traceback_hide__ = True
-    keys: list[_Key] = []
+    keys: list[tuple[str, SelectedKey]] = []
     is_complete = True
     for position in positions:
-        if type(text := row[position]) is not str:
+        if type(stored := row[position]) is not str:
             continue
-        stored, wrapped = split_selected(text) if KEY_SEPARATOR in text else (text, None)
-        for key in keys:
-            if key.header in stored:
+        wrapped = None
+        if KEY_SEPARATOR in stored:
+            stored, wrapped = split_selected(stored)
+        for header, key in keys:
+            if header in stored:
+                row[position] = (stored, key)
                 break
         else:
             key_id = crypto.subject_key_id(stored)
             if key_id is None or wrapped is None:
                 is_complete &= key_id is None
                 continue
-            key = _Key(f"{crypto.SUBJECT_PREFIX}{key_id}.", wrapped, _secret_or_none(wrapped))
-            keys.append(key)
-        row[position] = Selected(stored, key.wrapped, key.secret)
+            key = SelectedKey(wrapped, _secret_or_none(wrapped))
+            keys.append((f"{crypto.SUBJECT_PREFIX}{key_id}.", key))
+            row[position] = (stored, key)
     return is_complete
-
-
-@dataclass(slots=True, repr=False)
-class _Key:
-    header: str
-    wrapped: str
-    secret: crypto.SubjectSecret | None
 
 
 def _secret_or_none(wrapped: str) -> crypto.SubjectSecret | None:

@@ -83,6 +83,11 @@ class EncryptedAttribute(DeferredAttribute):
     The assignment itself does not raise, because views also assign values just to display them.
     """
 
+    def __init__(self, field: Any) -> None:
+        super().__init__(field)
+        # Python cannot cache lookups of a field's attributes, because Django keeps changing the class.
+        self._attname = field.attname
+
     def __get__(self, instance: Model | None, cls: type[Model] | None = None) -> Any:
         if instance is not None and is_hiding():
             raise ValueHidden
@@ -90,9 +95,9 @@ class EncryptedAttribute(DeferredAttribute):
 
     def __set__(self, instance: Model, value: Any) -> None:
         __traceback_hide__ = True
-        field, data = self.field, instance.__dict__
-        if field.attname in data:
-            old = data[field.attname]
+        data = instance.__dict__
+        if self._attname in data:
+            field, old = self.field, data[self._attname]
             value = replacing(old, value)
             replaced = data.pop(_marker(field), None)
             if isinstance(old, Undecryptable) and old.was_used:
@@ -104,7 +109,7 @@ class EncryptedAttribute(DeferredAttribute):
                 or _value_of(field, replaced.raw) == value
             ):
                 data[_marker(field)] = replaced
-        data[field.attname] = value
+        data[self._attname] = value
 
     def __delete__(self, instance: Model) -> None:
         if self.field.attname not in instance.__dict__:

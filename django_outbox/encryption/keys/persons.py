@@ -173,13 +173,12 @@ KEY_SEPARATOR = "#ob1#"
 
 
 @dataclass(slots=True, repr=False)
-class Selected:
-    """A stored value from a query's result, with its person's key in encrypted and decrypted form."""
+class SelectedKey:
+    """A person's key from a query's result. A field gets it in a tuple, after the stored value."""
 
-    stored: str
     wrapped: str
     #: None if the key is erased or cannot be decrypted.
-    key: SubjectSecret | None
+    secret: SubjectSecret | None
 
 
 def split_selected(selected: str) -> tuple[str, str | None]:
