@@ -226,7 +226,7 @@ FAULTS = {
     "dead-letters-outlive-the-inbox": Fault("recovery Broker", "returnable_letters(alias),", ""),
     "handled-messages-stay-dead-letters": Fault(
         "recovery Broker",
-        "self._end(queue, self._recall(queue, inboxes[queue], self._whole(own))[Memory.HANDLED])",
+        "own.end(answers[Memory.HANDLED], inboxes[queue])",
         "pass",
     ),
     # Blind indexes.
