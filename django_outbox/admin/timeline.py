@@ -17,7 +17,7 @@ from django_outbox.messages.routing import TASK_CONSUMERS, Kind
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.audit import entries as audit_entries
 from django_outbox.operations.audit import user_name
-from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, RESENT, changes_of
+from django_outbox.operations.audit_trail import ATTEMPTED, FORCED, REDELIVERED, RESENT, changes_of
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
 from django_outbox.operations.messages.story import Receiver, as_received
 from django_outbox.operations.messages.task_names import task_of
@@ -93,6 +93,7 @@ def _in_audit_log(message: OutboxMessage) -> Iterator[TimelineEntry]:
         FORCED: _("Forced replay"),
         ATTEMPTED: _("Attempted requeue"),
         RESENT: _("Replay"),
+        REDELIVERED: _("Replay"),
     }
     for change, entry in changes_of({message.message_id, as_received(message).id}, audit_entries()):
         if "ids" in (entry.plan or {}):

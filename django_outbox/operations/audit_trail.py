@@ -23,6 +23,8 @@ from django_outbox.models import AuditedMessage, AuditEntry
 FORCED = "force"
 #: The change with which a replay sends a message to all consumers, or to one queue or task on a broker.
 RESENT = "resend"
+#: The change with which a replay without ``force`` gives one consumer a new delivery. Only people read it.
+REDELIVERED = "redeliver"
 #: The change for each dead letter of a requeue that a broker has not confirmed in full.
 ATTEMPTED = "attempt"
 #: The changes after which a message may be on its way to its consumers.
@@ -41,7 +43,7 @@ def note_changes(change: str, messages: Iterable[tuple[UUID, str]]) -> None:
 
     Call this in the transaction of the change, if there is one.
 
-    :param change: ``requeue``, ``discard``, ``restore``, ``replay``, ``ATTEMPTED``, ``FORCED`` or ``RESENT``.
+    :param change: ``requeue``, ``discard``, ``restore``, ``replay``, or one of this module's constants.
     :param messages: The id of each message, and the consumer or queue for which it is changed. That
         name is empty for a change in the outbox itself.
     """

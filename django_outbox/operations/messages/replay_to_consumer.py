@@ -52,7 +52,7 @@ from django_outbox.messages.routing import (
 )
 from django_outbox.models import Delivery, DestinationKind, OutboxMessageQuerySet
 from django_outbox.models import Destination as StoredDestination
-from django_outbox.operations.audit_trail import FORCED, RESENT, note_changes
+from django_outbox.operations.audit_trail import FORCED, REDELIVERED, RESENT, note_changes
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.deliveries import keeping_first_runs, recall_successes
 from django_outbox.operations.messages.external_requests import set_repeats_due
@@ -460,10 +460,11 @@ def replay_to_consumer(
                         set_repeats_due(forced, wanted, is_due=repeat_requests)
                         _forget(forced, wanted)
                     own = [message for message in wanted if message.id not in received]
-                    if (
-                        Kind.RECEIVED not in kinds
-                    ):  # A broker can lose them, and no row shows this replay.
+                    # A broker can lose them, and no row shows this replay.
+                    if Kind.RECEIVED not in kinds:
                         note_changes(RESENT, [(message.id, name) for message in own])
+                    elif forced is None:
+                        note_changes(REDELIVERED, [(message.id, name) for message in wanted])
                     _send(destination, own, sent)
                     sent += len(own)
                     if stored := [message for message in wanted if message.id in received]:

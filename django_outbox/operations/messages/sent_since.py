@@ -17,7 +17,7 @@ from django_outbox.databases.clock import as_parameter
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import AuditedMessage, Delivery, DestinationKind
-from django_outbox.operations.audit_trail import REQUEUES
+from django_outbox.operations.audit_trail import REDELIVERED, REQUEUES
 
 
 def enqueued_or_sent(
@@ -57,5 +57,5 @@ def enqueued_or_sent(
             changes = changes.filter(change__in=REQUEUES, place=to)
         elif to:
             changes = changes.filter(Q(change__in=REQUEUES) | Q(place=to))
-        sent |= ~has_none(changes.exclude(change="discard"))
+        sent |= ~has_none(changes.exclude(change__in=("discard", REDELIVERED)))
     return within("created_at") | sent

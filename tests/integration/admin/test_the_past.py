@@ -240,3 +240,9 @@ def test_the_page_shows_external_requests_and_reveals_their_outcomes(client, bro
         misplaced = outcome_binding(message.message_id, "another request").encrypt("1")
         ExternalCall.objects.filter(name="submit").update(outcome=misplaced)
         assert "cannot be decrypted" in client.post(f"{LIST}{message.pk}/reveal/").text
+
+
+def test_a_replay_to_one_consumer_is_in_the_history(client, shipped):
+    replay(shipped, "--consumer", "warehouse", "--reason", "just in case")
+    consume()
+    assert len(times_of(page_of(client, shipped), "Replay (warehouse): just in case")) == 1
