@@ -19,12 +19,11 @@ from __future__ import annotations
 import json
 import os
 import re
-from binascii import Error as Base64Error
-from binascii import a2b_base64, b2a_base64
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from binascii import URLSAFE_BASE64_ALPHABET, a2b_base64, b2a_base64
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from cryptography.exceptions import InvalidTag
@@ -43,6 +42,8 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.keys.keyrings import (
+    KID_CHARACTERS,
+    KID_LENGTH,
     Key,
     Keyring,
     KeyState,
@@ -61,8 +62,36 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _json = json.JSONEncoder().encode
 _read_json = json.JSONDecoder().raw_decode
 _FAILED = "the encrypted field could not be decrypted because it is damaged."
-#: The name of each verified header parameter in error messages.
-_WORDS: dict[str, str] = {"top": "topic", "msg": "message", "ptr": "place in its payload"}
+_PLACE_IN_WORDS = ("topic", "message", "place in its payload")
+#: The optional ends of a header.
+_OF_SUBJECT, _ERASED, _BY_RECEIVER = ',"per":"subject"', ',"erased":true', ',"by":"receiver"'
+
+
+@dataclass(slots=True, repr=False)  # A frozen class is three times slower to create.
+class MemberHeader:
+    """What an encrypted field says about itself. It is not authenticated."""
+
+    kid: str = ""
+    #: These three are texts, unless the header is incomplete.
+    message_id: Any = None
+    pointer: Any = None
+    topic: Any = None
+    needs_subject_key: bool = False
+    is_erased: bool = False
+    is_receivers: bool = False
+    """Whether it comes from ``seal_member_as_receiver()``."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it names a topic, a message and a path."""
+        return type(self.topic) is type(self.message_id) is type(self.pointer) is str
+
+    @property
+    def binding(self) -> dict[str, Any] | None:
+        """The result of ``member_binding()``."""
+        if not self.is_complete:
+            return None
+        return {"topic": self.topic, "message_id": self.message_id, "pointer": self.pointer}
 
 
 def seal_member(
@@ -107,7 +136,7 @@ def seal_member_for_subject(
     ``seal_member()``.
     """
     __traceback_hide__ = True
-    header = _header_text(key_id, topic, message_id, pointer, ',"per":"subject"')
+    header = _header_text(key_id, topic, message_id, pointer, _OF_SUBJECT)
     return _seal(plaintext_json, header, derive_uncached(secret, "payload", topic), None, None)
 
 
@@ -126,7 +155,7 @@ def seal_member_as_receiver(
     """Encrypt one field of a received event, and note in its header that the key is not the sender's."""
     __traceback_hide__ = True
     key = keyring.primary
-    header = _header_text(key.kid, topic, message_id, pointer, ',"by":"receiver"')
+    header = _header_text(key.kid, topic, message_id, pointer, _BY_RECEIVER)
     return _seal(plaintext_json, header, wrapping_key(key, topic), None, None)
 
 
@@ -136,8 +165,28 @@ def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, point
     It contains ``null``, and decrypting it raises ``SubjectErased``.
     """
     key = keyring.primary
-    header = _header_text(key.kid, topic, message_id, pointer, ',"erased":true')
+    header = _header_text(key.kid, topic, message_id, pointer, _ERASED)
     return _seal("null", header, wrapping_key(key, topic), None, None)
+
+
+def renewed_member(token: str, keyring: Keyring) -> str:
+    """Encrypt a field again with the keyring's primary key, for the same topic, message and path.
+
+    :raises EncryptionError: If the keyring cannot decrypt the field.
+    """
+    __traceback_hide__ = True
+    parts = _parts(token)
+    header = _header(parts[0])
+    if not header.is_complete:
+        raise DecryptionFailed("the encrypted field is damaged: its header is incomplete.")
+    place = header.topic, header.message_id, header.pointer
+    clear = _open(parts, header, place, keyring)
+    more = _BY_RECEIVER if header.is_receivers else ""
+    if header.is_erased:
+        clear, more = "null", _ERASED
+    key = keyring.primary
+    text = _header_text(key.kid, *place, more)
+    return _seal(clear, text, wrapping_key(key, header.topic), None, None)
 
 
 @lru_cache(maxsize=256)
@@ -175,8 +224,8 @@ def _seal(
     nonce = os.urandom(_NONCE_BYTES) if nonce is None else nonce
     sealed = AESGCM(content_key).encrypt(nonce, plaintext_json.encode(), protected.encode())
     wrapped = aes_key_wrap(wrapping, content_key)
-    rest = _compact(wrapped, nonce, sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:])
-    return f"{protected}.{rest}"
+    rest = map(encode_bytes, (wrapped, nonce, sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:]))
+    return ".".join([protected, *rest])
 
 
 def open_member(
@@ -209,43 +258,60 @@ def open_member(
         or path.
     """
     __traceback_hide__ = True
-    protected, *encoded = _parts(token)
-    header = _header(protected)
-    kid = header["kid"]
+    parts = _parts(token)
+    header = _header(parts[0])
+    place = topic, str(message_id), pointer
+    clear = _open(parts, header, place, keyring, topic_keys, subject_secrets)
+    if header.is_erased:
+        raise SubjectErased("the value has been erased.")
+    return clear
+
+
+def _open(
+    parts: list[str],
+    header: MemberHeader,
+    place: tuple[str, str, str],
+    keyring: Keyring | None,
+    topic_keys: Sequence[Key] = (),
+    subject_secrets: Callable[[str], bytes] | None = None,
+) -> str:
+    """Decrypt a field, which must have been encrypted for this topic, message id and path."""
+    __traceback_hide__ = True
+    protected, *encoded = parts
+    kid = header.kid
     try:
         wrapped, nonce, ciphertext, tag = map(decode_bytes, encoded)
         if (len(wrapped), len(nonce), len(tag)) != (_KEY_BYTES + 8, _NONCE_BYTES, _TAG_BYTES):
             raise ValueError
     except ValueError:
         raise DecryptionFailed(_FAILED, kid=kid) from None
-    if header.get("per") == "subject":
+    if header.needs_subject_key:
         content_key = _unwrap_for_subject(wrapped, header, subject_secrets)
     else:
         content_key = _unwrap(wrapped, header, keyring, topic_keys)
-    for name, expected in (("top", topic), ("msg", str(message_id)), ("ptr", pointer)):
-        if header.get(name) != expected:
-            raise DecryptionFailed(f"the field was encrypted for another {_WORDS[name]}.", kid=kid)
+    named = header.topic, header.message_id, header.pointer
+    if named != place:
+        words = zip(_PLACE_IN_WORDS, named, place, strict=True)
+        word = next(word for word, found, expected in words if found != expected)
+        raise DecryptionFailed(f"the field was encrypted for another {word}.", kid=kid)
     try:
-        clear = AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
+        return AESGCM(content_key).decrypt(nonce, ciphertext + tag, protected.encode()).decode()
     except InvalidTag, ValueError:
         raise DecryptionFailed(_FAILED, kid=kid) from None
-    if header.get("erased") is True:
-        raise SubjectErased("the value has been erased.")
-    return clear
 
 
 def _unwrap_for_subject(
-    wrapped: bytes, header: Mapping[str, Any], subject_secrets: Callable[[str], bytes] | None
+    wrapped: bytes, header: MemberHeader, subject_secrets: Callable[[str], bytes] | None
 ) -> bytes:
     __traceback_hide__ = True
-    kid = header["kid"]
+    kid = header.kid
     if subject_secrets is None:
         raise UnknownKey(
             "is a person's key, which only the service that sent the event can use, with its"
             ' keyring "subjects".',
             kid=kid,
         )
-    wrapping = derive_uncached(subject_secrets(kid), "payload", str(header.get("top")))
+    wrapping = derive_uncached(subject_secrets(kid), "payload", str(header.topic))
     try:
         return aes_key_unwrap(wrapping, wrapped)
     except InvalidUnwrap:
@@ -253,7 +319,7 @@ def _unwrap_for_subject(
 
 
 def _unwrap(
-    wrapped: bytes, header: Mapping[str, Any], keyring: Keyring | None, topic_keys: Sequence[Key]
+    wrapped: bytes, header: MemberHeader, keyring: Keyring | None, topic_keys: Sequence[Key]
 ) -> bytes:
     """Decrypt and return the random key with which this payload field's value is encrypted.
 
@@ -265,17 +331,20 @@ def _unwrap(
     the two topics and raises ``DecryptionFailed``, instead of a misleading ``UnknownKey``.
     """
     __traceback_hide__ = True
-    kid = header["kid"]
+    kid = header.kid
     candidates = [key.secret for key in topic_keys if key.kid == kid]
-    missing: EncryptionError = UnknownKey("is not configured.", kid=kid)
+    missing: EncryptionError | None = None
     if keyring is not None:
         try:
-            candidates.append(wrapping_key(keyring.opening(kid), str(header.get("top"))))
+            candidates.append(wrapping_key(keyring.opening(kid), str(header.topic)))
         except EncryptionError as error:
             missing = error
     for candidate in candidates:
-        with suppress(InvalidUnwrap):
+        try:
             return aes_key_unwrap(candidate, wrapped)
+        except InvalidUnwrap:
+            continue
+    missing = missing or UnknownKey("is not configured.", kid=kid)
     # If the keyring has a disabled key with this id, or could not be reloaded, that may be the reason.
     if candidates and isinstance(missing, UnknownKey) and missing.__cause__ is None:
         missing = UnknownKey("differs from the key with this id that encrypted the field.", kid=kid)
@@ -291,9 +360,11 @@ def needs_other_bytes(token: str, topic: str, topic_keys: Sequence[Key]) -> bool
     """Return whether the topic's keys include the id of the field's key, but not that key itself."""
     __traceback_hide__ = True
     try:
-        place = member_binding(token)
-        if place and place["topic"] == topic and member_kid(token) in {it.kid for it in topic_keys}:
-            open_member(token, keyring=None, topic_keys=topic_keys, **place)
+        parts = _parts(token)
+        header = _header(parts[0])
+        is_of_topic = header.is_complete and header.topic == topic
+        if is_of_topic and header.kid in {key.kid for key in topic_keys}:
+            _open(parts, header, (topic, header.message_id, header.pointer), None, topic_keys)
     except EncryptionError as error:
         return isinstance(error, UnknownKey)
     return False
@@ -307,35 +378,15 @@ def member_kid(token: str) -> str:
     :raises DecryptionFailed: If the token is malformed.
     :raises UnknownKey: If the header has no valid key id.
     """
-    kid: str = _header(_parts(token)[0])["kid"]
-    return kid
-
-
-class MemberHeader(NamedTuple):
-    """What an encrypted field says about itself. It is not authenticated."""
-
-    kid: str = ""
-    binding: dict[str, Any] | None = None
-    """The result of ``member_binding()``."""
-    needs_subject_key: bool = False
-    is_erased: bool = False
-    is_receivers: bool = False
-    """Whether it comes from ``seal_member_as_receiver()``."""
+    return _header(_parts(token)[0]).kid
 
 
 def member_header(token: str) -> MemberHeader:
     """Return the header of an encrypted payload field, which is empty if the field is damaged."""
     try:
-        header = _header(_parts(token)[0])
+        return _header(_parts(token)[0])
     except EncryptionError:
         return MemberHeader()
-    return MemberHeader(
-        header["kid"],
-        _binding_in(header),
-        header.get("per") == "subject",
-        header.get("erased") is True,
-        header.get("by") == "receiver",
-    )
 
 
 def member_subject_key(token: str) -> str | None:
@@ -355,14 +406,7 @@ def member_binding(token: str) -> dict[str, Any] | None:
     Return None if one of them is missing, and raise ``EncryptionError`` if the token is malformed.
     The result can be passed to ``open_member()`` as keyword arguments. It is not authenticated.
     """
-    return _binding_in(_header(_parts(token)[0]))
-
-
-def _binding_in(header: dict[str, Any]) -> dict[str, Any] | None:
-    topic, message_id, pointer = header.get("top"), header.get("msg"), header.get("ptr")
-    if isinstance(topic, str) and isinstance(message_id, str) and isinstance(pointer, str):
-        return {"topic": topic, "message_id": message_id, "pointer": pointer}
-    return None
+    return _header(_parts(token)[0]).binding
 
 
 def wrapping_key(key: Key, topic: str) -> bytes:
@@ -444,9 +488,30 @@ def _without_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
 _read_header = json.JSONDecoder(object_pairs_hook=_without_duplicates).decode
 
 
-def _header(protected: str) -> dict[str, Any]:
+#: A text that JSON writes without escapes.
+_PLAIN = r'"([ !#-\[\]-~]*)"'
+#: What ``_header_text()`` usually writes. Matching it is several times faster than parsing JSON.
+_USUAL_HEADER = re.compile(
+    rf'{{"alg":"A256KW","enc":"A256GCM","kid":"([{KID_CHARACTERS}]{{1,{KID_LENGTH}}})",'
+    rf'"msg":{_PLAIN},"ptr":{_PLAIN},"top":{_PLAIN}(|{_OF_SUBJECT}|{_ERASED}|{_BY_RECEIVER})}}'
+)
+
+
+def _header(protected: str) -> MemberHeader:
     try:
-        header = _read_header(decode_bytes(protected).decode())
+        text = decode_bytes(protected).decode()
+        if usual := _USUAL_HEADER.fullmatch(text):
+            kid, message_id, pointer, topic, more = usual.groups()
+            return MemberHeader(
+                kid,
+                message_id,
+                pointer,
+                topic,
+                more == _OF_SUBJECT,
+                more == _ERASED,
+                more == _BY_RECEIVER,
+            )
+        header = _read_header(text)
     except ValueError, RecursionError:
         raise DecryptionFailed(
             "the encrypted field is damaged: its header is not valid JSON."
@@ -470,38 +535,30 @@ def _header(protected: str) -> dict[str, Any]:
     if not is_kid(header.get("kid")):
         # The kid is untrusted input, so the error does not quote it.
         raise UnknownKey("the header of the encrypted field has no valid key id.")
-    return header
+    return MemberHeader(
+        kid=header["kid"],
+        message_id=header.get("msg"),
+        pointer=header.get("ptr"),
+        topic=topic,
+        needs_subject_key=header.get("per") == "subject",
+        is_erased=header.get("erased") is True,
+        is_receivers=header.get("by") == "receiver",
+    )
 
 
 # Base64url as JOSE defines it. Encrypted columns use the same encoding.
 
-#: Map "+", "/" and "=" to an invalid character, because unpadded base64url does not allow them.
-_TO_STANDARD = bytes.maketrans(b"-_+/=", b"+/!!!")
-_TO_URL = bytes.maketrans(b"+/", b"-_")
-_PADDING = (b"", b"", b"==", b"=")
-#: The characters with which canonical base64url can end, indexed by the text's length modulo 4.
-_LAST = ("", "", "AQgw", "AEIMQUYcgkosw048")
-
 
 def encode_bytes(raw: bytes) -> str:
     """Encode bytes as unpadded base64url (RFC 4648, section 5)."""
-    return b2a_base64(raw, newline=False).translate(_TO_URL, b"=").decode("ascii")
-
-
-def _compact(*parts: bytes) -> str:
-    """Encode the parts as base64url and join them with dots (RFC 7515, section 7.1)."""
-    joined = b".".join([b2a_base64(part, newline=False) for part in parts])
-    return joined.translate(_TO_URL, b"=").decode("ascii")
+    return b2a_base64(raw, padded=False, newline=False, alphabet=URLSAFE_BASE64_ALPHABET).decode()
 
 
 def decode_bytes(text: str) -> bytes:
     """Decode unpadded base64url, or raise ``ValueError`` if the encoding is not canonical."""
-    odd = len(text) % 4
-    # Decoding ignores the last character's spare bits, so require those bits to be zero.
-    if odd and text[-1] not in _LAST[odd]:
-        raise ValueError("not base64url")
     try:
-        standard = text.encode("ascii").translate(_TO_STANDARD)
-        return a2b_base64(standard + _PADDING[odd], strict_mode=True)
-    except Base64Error, UnicodeEncodeError:
+        return a2b_base64(
+            text, strict_mode=True, padded=False, canonical=True, alphabet=URLSAFE_BASE64_ALPHABET
+        )
+    except ValueError:
         raise ValueError("not base64url") from None

@@ -20,6 +20,7 @@ from django_outbox.encryption.jwe import (
     encode_bytes,
     exported_jwk,
     is_wrapper,
+    member_header,
     member_kid,
     open_member,
     parse_jwks,
@@ -69,6 +70,19 @@ def test_a_token_whose_header_was_rewritten_for_another_path_cannot_be_decrypted
     token = ".".join([encode_bytes(json.dumps(forged).encode()), *rest])
     with pytest.raises(DecryptionFailed, match="damaged"):
         open_member(token, keyring=RING, **{**PLACE, "pointer": "/customer/name"})
+
+
+@given(
+    st.lists(st.text('a/~"\\ [],é\n\x7f', max_size=4), min_size=3, max_size=3),
+    st.sampled_from([{}, {"per": "subject"}, {"erased": True}, {"by": "receiver"}]),
+)
+def test_a_header_means_the_same_with_and_without_spaces(place: list[str], more: dict[str, object]):
+    named = dict(zip(("msg", "ptr", "top"), place, strict=True))
+    header = {"alg": "A256KW", "enc": "A256GCM", "kid": "2026a", **named, **more}
+    texts = json.dumps(header, separators=(",", ":")), json.dumps(header)
+    compact, spaced = (member_header(f"{encode_bytes(text.encode())}....") for text in texts)
+    assert compact == spaced
+    assert [compact.message_id, compact.pointer, compact.topic] == place
 
 
 def test_changing_any_character_of_a_token_makes_decryption_fail():
