@@ -16,6 +16,7 @@ from django.db.models import Model
 
 from django_outbox.encryption.databases import server_is_replica
 from django_outbox.foundation.orm.databases import has_pg_catalog
+from django_outbox.foundation.orm.reading_once import read_once
 from django_outbox.foundation.orm.tables import (
     database_identity,
     has_table,
@@ -110,6 +111,7 @@ def home_of(model: type[Model], using: str) -> str:
     return using if router.allow_migrate_model(using, model) else router.db_for_write(model)
 
 
+@read_once
 def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
     """Return a value that is equal for all aliases and tenants that see the same table.
 
@@ -125,6 +127,7 @@ def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
     return (*database_identity(alias), str(found))
 
 
+@read_once
 def has_hidden_rows(model: type[Model], alias: str) -> bool:
     """Return whether row-level security filters what this database user reads from the table."""
     if not has_pg_catalog(connections[alias]):

@@ -15,6 +15,7 @@ from django.db.models import Model
 
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import Location
+from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.foundation.orm.tables import database_identity, has_table, is_configured
 from django_outbox.foundation.orm.tenancy import detected
 
@@ -130,12 +131,12 @@ def survey(
     """
     result = Survey()
     for tenant in locations.every_tenant():
-        with locations.in_tenant(tenant):
+        with locations.in_tenant(tenant), reading_once():
             for source in sources:
                 for alias in source.databases():
                     result.add(source, Location(alias, tenant))
                 result.gaps += _missing_tables(source, tenant)
-    with locations.in_tenant(None):
+    with locations.in_tenant(None), reading_once():
         if everywhere:
             for alias in connections:
                 if alias not in ignore:
