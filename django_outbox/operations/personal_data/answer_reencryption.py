@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import Any
 
 from django.db.models import Model, Q, TextField
@@ -23,6 +24,7 @@ from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled
 from django_outbox.encryption.jwe import member_subject_key
 from django_outbox.encryption.keys.fingerprints import key_problem, known_fingerprints
 from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
+from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.foundation.orm.tables import all_rows
 from django_outbox.models import (
@@ -64,6 +66,7 @@ class JsonColumnSource(ABC):
     #: A static method that returns a row's value, decrypting it if necessary.
     read: Callable[[Any], Any]
     marker: str = ENCRYPTED
+    reports_all_work = True
 
     def __init__(self) -> None:
         self.name = f"{self.model._meta.label_lower}.{self.column}"
@@ -75,7 +78,10 @@ class JsonColumnSource(ABC):
 
     @abstractmethod
     def encrypted(self, row: Any) -> dict[str, Any]:
-        """Encrypt the row's value with the keyring's primary key, and return the new column values."""
+        """Encrypt the row's value with the keyring's primary key, and return the new column values.
+
+        The values of the columns other than ``column`` must be the same for every row.
+        """
 
     def databases(self) -> Iterable[str]:
         """Return the aliases of the databases that have the table."""
@@ -93,19 +99,21 @@ class JsonColumnSource(ABC):
         The sample is extended until every key id in ``kids`` has been tried, or no row is left.
         """
         tried = Counter[str]()
+        sample: dict[Any, str] = {}
         for position, (pk, kid) in enumerate(self._all_kids(using)):
             if position >= _CHUNK and all(tried[each] for each in kids):
-                return
-            if not kid or tried[kid] >= _CHUNK:
-                continue
-            tried[kid] += 1
-            for row in all_rows(self.model, using).filter(pk=pk):
+                break
+            if kid and tried[kid] < _CHUNK:
+                tried[kid] += 1
+                sample[pk] = kid
+        for pks in batched(sample, _CHUNK, strict=False):
+            for row in all_rows(self.model, using).filter(pk__in=pks):
                 try:
                     self.read(row)
                 except EncryptionError:
-                    yield kid, False
+                    yield sample[row.pk], False
                 else:
-                    yield kid, True
+                    yield sample[row.pk], True
 
     def remaining(self, task: Task) -> int:
         """Count the values that still have to be encrypted with the keyring's primary key."""
@@ -139,20 +147,30 @@ class JsonColumnSource(ABC):
 
         def encrypt() -> Step:
             __traceback_hide__ = True
-            changed, failures = 0, list[UnchangedRow]()
+            written, failures = dict[Any, dict[str, Any]](), list[UnchangedRow]()
             with database.atomic():
                 for row in rows.order_by("pk"):
                     try:
-                        columns = self.encrypted(row)
+                        written[row.pk] = self.encrypted(row)
                     except EncryptionError as error:
                         failures.append(UnchangedRow(row.pk, str(error)))
-                        continue
-                    changed += 1
-                    if not task.dry_run:
-                        all_rows(self.model, task.using).filter(pk=row.pk).update(**columns)
+                if written and not task.dry_run:
+                    self._write(written, task.using)
+            changed = len(written)
             return Step(end, changed, len(outdated) - changed - len(failures), tuple(failures))
 
         return database.retrying(encrypt)
+
+    def _write(self, written: dict[Any, dict[str, Any]], using: str) -> None:
+        """Store the results of ``encrypted()`` in the locked rows with these ids."""
+        changes = [Change(pk, (columns[self.column],)) for pk, columns in written.items()]
+        field = self.model._meta.get_field(self.column)
+        for part in in_statements(changes, lambda change: len(str(change.new))):
+            update_rows([field], part, using)
+        others = dict(next(iter(written.values())))
+        del others[self.column]
+        if others:
+            all_rows(self.model, using).filter(pk__in=list(written)).update(**others)
 
     def _all_kids(self, using: str) -> Iterator[tuple[Any, str]]:
         after = None

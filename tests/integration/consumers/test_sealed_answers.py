@@ -21,6 +21,7 @@ from tests.integration.encryption.conftest import entry, rings
 from tests.support.databases import on_every_database
 from tests.support.key_service import key_provider_down
 from tests.support.messages import received
+from tests.support.plans import queries
 
 __all__ = ["rings"]
 
@@ -113,6 +114,24 @@ def test_a_rotation_covers_them_even_after_the_settings_are_turned_off(database,
         assert_replayed()
     assert "Lovelace" not in tables()
     call_command("outbox_keys", "status", stdout=StringIO())
+
+
+@pytest.mark.slow
+@on_every_database
+def test_the_statements_of_a_rotation_do_not_grow_with_the_rows_of_a_batch(database, seal):
+    def statements(count):
+        StoredResponse.objects.all().delete()
+        ExternalCall.objects.all().delete()
+        seal(False)
+        replays = [answer(f"key-{number}") for number in range(count)]
+        seal(True)
+        _, total = queries(lambda: call_command("outbox_reencrypt", *SOURCES, stdout=StringIO()))
+        assert "Lovelace" not in tables()
+        for assert_replayed in replays:
+            assert_replayed()
+        return total
+
+    assert statements(1) >= statements(4)
 
 
 def test_without_the_key_no_work_is_started(database):
