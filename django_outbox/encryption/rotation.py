@@ -3,8 +3,8 @@
 A *source* is anything that holds encrypted values: a model field, or an object that another app
 registers. Each pass reads the source in batches by primary key, and writes a value only if it has
 not changed since it was read. Progress is not recorded, because each stored value contains its key
-id, so an interrupted run can simply be started again. A run is complete when a count finds no
-remaining values.
+id, so an interrupted run can simply be started again. A run is complete when a count, or a whole
+pass, finds no remaining values.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ from django_outbox.encryption.indexing.building import Build, release_key
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KID_LENGTH, Key, KeyState
+from django_outbox.encryption.keys.persons import rows_by_id
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
@@ -237,7 +238,11 @@ def reencrypt_together(
             result.failures |= {failure.pk: failure.reason for failure in step.failures}
             report(step)
         for source in active:
-            results[source.name].left = source.remaining(task)
+            result = results[source.name]
+            has_found_work = moved[source.name] or result.failures
+            # A project's own source may skip a value without saying so.
+            is_verified = not has_found_work and getattr(source, "reports_all_work", False)
+            result.left = 0 if is_verified else source.remaining(task)
         active = [each for each in active if results[each.name].left and moved[each.name]]
     for source, build in builds.items():
         result = results[source.name]
@@ -372,6 +377,8 @@ class FieldSource:
 
     #: Whether a run with ``task.index`` reaches every value.
     renews_tags = True
+    #: Whether each value that ``remaining()`` would count appears in the result of ``step()``.
+    reports_all_work = True
 
     def __init__(self, field: EncryptedField) -> None:
         self.field = field
@@ -504,11 +511,13 @@ class FieldSource:
             for order in ("pk", "-pk"):
                 sample.update(rows.order_by(order).values_list(self._stored, flat=True)[:_SAMPLE])
         keyring()  # A keyring that cannot be loaded is an error, and not a failed value.
+        keys = rows_by_id(map(crypto.subject_key_id, sample), using)
         for raw in sample:
             if not crypto.is_well_formed(raw) or self.field.is_clear(raw, using):
                 continue
+            key = keys.get(crypto.subject_key_id(raw))
             try:
-                self._plaintext(raw, using)
+                self._plaintext(raw, using, None if key is None else key.wrapped)
             except SubjectErased, KeyringError:
                 continue  # The checks of the keyrings report a missing keyring.
             except EncryptionError:

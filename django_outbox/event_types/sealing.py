@@ -57,6 +57,8 @@ from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DOCUMENT
 #: The name of the payload field that holds the content of an e-mail or an incoming webhook.
 CONTENT = "content"
 
+#: Most values of a payload have one of these exact types, and need no closer look.
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
@@ -280,7 +282,9 @@ def _fields_matching(
     elif isinstance(payload, list):
         steps = enumerate(payload)
     for key, value in steps:
-        is_match = matches(value)
+        if type(value) in _SCALARS:
+            continue
+        is_match = type(value) is not list and matches(value)
         if is_match or isinstance(value, (dict, list)):
             below = f"{pointer}/{escape_step(str(key))}"
             if is_match:
@@ -330,19 +334,19 @@ def tag_of(event_type: EventType, payload: Any, using: str) -> str:
     database, the keyring's exception is raised.
     """
     __traceback_hide__ = True
-    text = indexed_text(event_type, payload)
+    text = indexed_text(payload, event_type.index_by)
     if not text:
         return ""
     return tag_under(verify_for_writing(keyring(INDEX), using), text, event_type.index_normalisers)
 
 
-def indexed_text(event_type: EventType, payload: Any) -> str:
-    """Return the payload's ``index_by`` value as text, or "" if it is null, missing or nested.
+def indexed_text(payload: Any, pointer: str) -> str:
+    """Return the value at the JSON pointer as text, or "" if it is null, missing or nested.
 
     The payload must be in plaintext. "Nested" means that the value is an object or an array.
     """
     __traceback_hide__ = True
-    value = member_at(payload, event_type.index_by)
+    value = member_at(payload, pointer)
     return "" if value is None or isinstance(value, dict | list) else str(value)
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from copy import deepcopy
 from functools import partial, reduce
 from hashlib import sha256
 from operator import or_
@@ -38,6 +37,7 @@ from django_outbox.encryption.untagged import refusal
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import find_encrypted_fields, indexed_text, tag_under
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.personal_data.tokens import Secrets
 from django_outbox.parts import outbox_mailers
 
 #: Separates a tag from the id of the normalisers that it is valid for.
@@ -122,7 +122,7 @@ def has_one_of(tags: Sequence[str]) -> Q:
 
 
 def has_stale_tag(
-    topic: str, version: int, payload: Any, tag: str, *, to_search: bool = False
+    topic: str, version: int, payload: Any, tag: str, secrets: Secrets, *, to_search: bool = False
 ) -> bool:
     """Return whether a message's blind index tag differs from the tag that it would get now.
 
@@ -137,7 +137,7 @@ def has_stale_tag(
         return False
     try:
         key = keyring(INDEX).opening(tag.partition(":")[0])
-        text = _stored_text(event_type, payload)
+        text = _stored_text(event_type, payload, secrets)
         normalisers = event_type.index_normalisers
         if to_search and tag == tag_under(key, text, first_versions(normalisers)):
             return False
@@ -174,7 +174,9 @@ def _event_types_with_stale_tags(using: str) -> Iterator[EventType]:
     for each in indexed:
         sample = messages.filter(pk__in=ids[each.topic, each.version][:_SAMPLE])
         for payload, tag in sample.values_list("payload", "index_tag"):
-            if has_stale_tag(each.topic, each.version, payload, tag, to_search=True):
+            if has_stale_tag(
+                each.topic, each.version, payload, tag, secret_reader(), to_search=True
+            ):
                 yield each
                 break
 
@@ -217,26 +219,24 @@ def _is_stored(
     newest = rows.order_by("-id").values_list("topic", "schema_version", "payload")[:_SAMPLE]
     for topic, version, payload in newest:
         try:
-            if form(_stored_text(by_key[topic, version], payload)) == form(text):
+            if form(_stored_text(by_key[topic, version], payload, secret_reader())) == form(text):
                 return True
         except EncryptionError:
             continue  # Its key has been destroyed, so it confirms nothing.
     return False
 
 
-def _stored_text(event_type: EventType, payload: Any) -> str:
+def _stored_text(event_type: EventType, payload: Any, secrets: Secrets) -> str:
     """Return the text of the ``index_by`` field in a stored payload.
 
     Raise ``EncryptionError`` if the field cannot be decrypted.
     """
     __traceback_hide__ = True
-    payload = deepcopy(payload)
+    pointer = event_type.index_by
     for member in find_encrypted_fields(payload):
         token = member.value[WRAPPER]
-        if f"{event_type.index_by}/".startswith(f"{member.pointer}/") and (
-            place := member_binding(token)
-        ):
-            ring, secrets = keyring_if_configured(), secret_reader()
+        if f"{pointer}/".startswith(f"{member.pointer}/") and (place := member_binding(token)):
+            ring = keyring_if_configured()
             clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)
-            member.replace(json.loads(clear))
-    return indexed_text(event_type, payload)
+            return indexed_text(json.loads(clear), pointer.removeprefix(member.pointer))
+    return indexed_text(payload, pointer)

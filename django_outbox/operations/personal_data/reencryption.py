@@ -20,10 +20,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
-from uuid import UUID
+from typing import Any
 
-from django.db.models import Case, F, Model, OuterRef, Q, When
+from django.db.models import Case, F, Model, OuterRef, Q, TextField, When
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import has_none
@@ -40,7 +39,7 @@ from django_outbox.encryption.jwe import (
     wrap,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.encryption.keys.persons import secret_reader
+from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
@@ -70,18 +69,19 @@ from django_outbox.operations.personal_data.task_reencryption import (
 )
 from django_outbox.operations.personal_data.tokens import (
     NeededKey,
+    Secrets,
     can_decrypt,
     census_of,
     imported_key,
     may_need_keyring,
     renewed,
+    secrets_in,
 )
-from django_outbox.parts import has_keyring
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 _NO_KEY = NeededKey("")
 #: The number of rows read per query in a full scan.
-_CHUNK = 1000
+_CHUNK = 4000
 #: The number of messages, and of fields with each key, that a test of the keys tries.
 _SAMPLE = 200
 #: The most bytes of payloads in one batch, unless one payload is larger. An e-mail can have many megabytes.
@@ -91,7 +91,7 @@ _BATCH_BYTES = 64 * 1024 * 1024
 @dataclass(slots=True)  # A frozen class is three times slower to create.
 class _Row:
     pk: int
-    message_id: UUID
+    message_id: str
     kind: str
     topic: str
     schema_version: int
@@ -101,9 +101,12 @@ class _Row:
     is_unfinished: bool
     #: Whether it is a call, a task or a mail from before its encryption was turned on.
     has_plaintext: bool
+    #: It reads the persons' keys of the row's whole batch at once.
+    secrets: Secrets = field(repr=False)
 
 
-class _Field(NamedTuple):
+@dataclass(slots=True, repr=False)
+class _Field:
     """An encrypted field of a message."""
 
     member: Member
@@ -125,6 +128,7 @@ class PayloadSource:
         (TaskRun, "return_value"),
     )
     marker: str = WRAPPER
+    reports_all_work = True
 
     def databases(self) -> Iterable[str]:
         """Return the aliases of the outbox's database and of any other that has messages or task
@@ -176,9 +180,9 @@ class PayloadSource:
         """
         if isinstance(after, AfterResult):
             return reencrypt_results(task, after)
-        batch, has_more = _batch(task.using, Q(), after or 0, task.limit, _unfinished(task.using))
+        batch, last = _batch(task.using, Q(), after or 0, task.limit, _unfinished(task.using))
         outdated = {row.pk: row for row in batch if _is_outdated(row, task)}
-        end = batch[-1].pk if batch and has_more else AfterResult()
+        end = AfterResult() if last is None else last
         if task.dry_run or not outdated:
             return Step(end, len(outdated))
         changed, failures = self._reencrypt(outdated, task)
@@ -194,116 +198,134 @@ class PayloadSource:
         )
         if database.connection.features.has_select_for_update_skip_locked:
             locking = locking.select_for_update(skip_locked=True)
-        written = ("payload", "index_tag", "size")
-        columns = ("message_id", "kind", "topic", "schema_version", "event_id", *written)
-        fields = [OutboxMessage._meta.get_field(name) for name in written]
+        fields = [OutboxMessage._meta.get_field(name) for name in ("payload", "index_tag", "size")]
 
         def seal() -> tuple[int, list[UnchangedRow]]:
-            sealed, failures = list[OutboxMessage](), list[UnchangedRow]()
+            __traceback_hide__ = True
+            changes, failures = list[Change](), list[UnchangedRow]()
             with database.transaction_between_claims():
-                for message in locking.only(*columns).all():
+                # An erasure may have changed a message, or destroyed a key, since the batch was read.
+                locked = list(locking.values_list("pk", "payload", "index_tag", "size", "event_id"))
+                secrets = secrets_in([payload for _, payload, *_ in locked], task.using)
+                for pk, payload, tag, size, event_id in locked:
+                    row = rows[pk]
+                    row.payload = payload
+                    row.index_tag = tag
+                    row.secrets = secrets
                     try:
-                        is_unfinished = rows[message.pk].is_unfinished
-                        _reencrypt_message(message, task, contents, is_unfinished=is_unfinished)
+                        growth = _reencrypt_message(row, event_id, task, contents)
                     except (EncryptionError, MessageTooLarge) as error:
-                        failures.append(UnchangedRow(message.pk, str(error)))
+                        failures.append(UnchangedRow(pk, str(error)))
                     else:
-                        sealed.append(message)
-                for batch in in_statements(sealed, lambda message: message.size):
-                    changes = [Change(m.pk, (m.payload, m.index_tag, m.size)) for m in batch]
-                    update_rows(fields, changes, task.using)
-            return len(sealed), failures
+                        changes.append(Change(pk, (payload, row.index_tag, max(0, size + growth))))
+                for batch in in_statements(changes, lambda change: change.new[-1]):
+                    update_rows(fields, batch, task.using)
+            return len(changes), failures
 
         return database.retrying(seal)
 
 
-def _reencrypt_message(
-    message: OutboxMessage, task: Task, contents: Contents, *, is_unfinished: bool
-) -> None:
+def _reencrypt_message(row: _Row, event_id: str | None, task: Task, contents: Contents) -> int:
+    """Renew the row's payload and index tag in place, and return by how many bytes it has grown."""
     __traceback_hide__ = True
     # The checks of every migrate import this module, but write nothing.
     from django_outbox.producer.validation import byte_length, write_json
 
-    payload, topic = message.payload, message.topic
-    before = byte_length(write_json(payload))
-    is_own = message.kind != Kind.RECEIVED
-    if is_own and is_unfinished and any(_unsealed(message)):
+    payload, topic = row.payload, row.topic
+    is_own = row.kind != Kind.RECEIVED
+    if is_own and row.is_unfinished and any(_unsealed(row)):
         raise PlaintextFound(
             "a field that must be encrypted is stored in plaintext. Discard the message."
         )
-    for own in _own_fields(message):
+    growth = 0
+    for own in _own_fields(row):
         try:
-            own.member.replace(wrap(renewed(own.token)))
+            token = renewed(own.token)
         except EncryptionError:
-            if is_unfinished:
+            if row.is_unfinished:
                 raise
-    if not is_own:
-        _encrypt_received(message)
-    if name := contents.plaintext_in(topic, payload):
-        payload[name] = encrypted_content(
-            payload[name], name, topic, message.message_id, task.using
-        )
-    if is_own and task.index and (is_unfinished or _can_retag(message, task.using)):
-        message.index_tag = _new_tag(message, task)
-    message.size = max(0, message.size + byte_length(write_json(payload)) - before)
+        else:
+            own.member.replace(wrap(token))
+            growth += len(token) - len(own.token)
+    if not is_own or contents.plaintext_in(topic, payload):
+        growth -= byte_length(write_json(payload))
+        if not is_own:
+            _encrypt_received(row, canonical_id(event_id or ""))
+        if name := contents.plaintext_in(topic, payload):
+            payload[name] = encrypted_content(
+                payload[name], name, topic, row.message_id, task.using
+            )
+        growth += byte_length(write_json(payload))
+    if is_own and task.index and (row.is_unfinished or _is_indexed(row)):
+        row.index_tag = _new_tag(row, task.using)
+    return growth
 
 
-def _encrypt_received(message: OutboxMessage) -> None:
+def _encrypt_received(row: _Row, event_id: str) -> None:
     """Encrypt the personal and forbidden fields that have arrived in plaintext."""
     __traceback_hide__ = True
-    event_id = canonical_id(message.event_id or "")
-    for member in _unsealed(message):
-        place = member.binding(message.topic, event_id)
+    for member in _unsealed(row):
+        place = member.binding(row.topic, event_id)
         token = seal_member_as_receiver(json.dumps(member.value), keyring=keyring(), **place)
         member.replace(wrap(token))
 
 
-def _decrypted(row: _Row | OutboxMessage, using: str) -> Any:
+def _decrypted(row: _Row) -> Any:
     """Return a copy of the payload in which all fields but those of other services are decrypted."""
     __traceback_hide__ = True
-    payload, secrets = deepcopy(row.payload), secret_reader(using)
+    payload = deepcopy(row.payload)
     for member in list(find_encrypted_fields(payload)):
         token = member.value[WRAPPER]
         header = member_header(token)
-        if not _foreign_topic(member, header, row):
+        if not _foreign_topic(member, token, header, row):
             # A field that was copied from another event stays bound to that event's context.
             place = header.binding or member.binding(row.topic, row.message_id)
-            clear = open_member(token, keyring=keyring(), subject_secrets=secrets, **place)
+            clear = open_member(token, keyring=keyring(), subject_secrets=row.secrets, **place)
             member.replace(json.loads(clear))
     return payload
 
 
-def _can_retag(row: _Row | OutboxMessage, using: str) -> bool:
-    """Return whether the message has a blind index tag, and the value behind it can still be read."""
+def _is_indexed(row: _Row) -> bool:
+    """Return whether the message has a blind index tag, and it is known what that is the tag of."""
     event_type = find_event_type(row.topic, row.schema_version)
-    is_indexed = row.topic.startswith(f"{MAIL}.") or (event_type and event_type.index_by)
-    if not (row.index_tag and is_indexed):
+    has_rule = row.topic.startswith(f"{MAIL}.") or (event_type and event_type.index_by)
+    return bool(row.index_tag and has_rule)
+
+
+def _can_retag(row: _Row) -> bool:
+    """Return whether the message has a blind index tag, and the value behind it can still be read."""
+    if not _is_indexed(row):
         return False
     try:
-        _decrypted(row, using)
+        _decrypted(row)
     except EncryptionError as error:
         return isinstance(error, SubjectErased)
     return True
 
 
-def _new_tag(message: OutboxMessage, task: Task) -> str:
+def _new_tag(message: _Row, using: str) -> str:
     """Return the message's blind index tag, computed with the index keyring's primary key.
 
-    If the event type is missing or has no ``index_by``, return "" for a message without a tag, and
-    raise ``EncryptionError`` for one with a tag.
+    A finished message that cannot be decrypted keeps its tag. If the event type is missing or has no
+    ``index_by``, return "" for a message without a tag, and raise ``EncryptionError`` for one with a tag.
     """
     __traceback_hide__ = True
     try:
-        payload = _decrypted(message, task.using)
+        payload = _decrypted(message)
     except SubjectErased:
         return ""
+    except EncryptionError:
+        if message.is_unfinished:
+            raise
+        return message.index_tag
     if message.index_tag and message.topic.startswith(f"{MAIL}."):
         from django_outbox.mail.recipients import retag
 
-        return retag(message, payload[CONTENT]["recipients"], task.using)
+        mail = OutboxMessage.objects.using(using).only("index_tag", "headers").get(pk=message.pk)
+        return retag(mail, payload[CONTENT]["recipients"], using)
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:
-        return tag_of(event_type, payload, task.using)
+        return tag_of(event_type, payload, using)
     if message.index_tag:
         raise EncryptionError(
             "the index tag cannot be recomputed without the message's event type. Register"
@@ -318,26 +340,24 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
 
 
 def _rows(using: str, which: Q, unfinished: Q = _PENDING_OR_DEAD) -> Iterator[_Row]:
-    after = 0
-    while True:
+    after: int | None = 0
+    while after is not None:
         # Page by primary key, because a server-side cursor does not work through PgBouncer.
-        chunk, has_more = _batch(using, which, after, _CHUNK, unfinished)
+        chunk, after = _batch(using, which, after, _CHUNK, unfinished)
         yield from chunk
-        if not chunk or not has_more:
-            return
-        after = chunk[-1].pk
 
 
 def _batch(
     using: str, which: Q, after: int, limit: int, unfinished: Q = _PENDING_OR_DEAD
-) -> tuple[list[_Row], bool]:
-    """Return up to ``limit`` messages that match ``which``, after the id ``after``, and whether
-    more may follow.
+) -> tuple[Iterable[_Row], int | None]:
+    """Return up to ``limit`` messages that match ``which``, after the id ``after``, and the next
+    ``after``, or None at the end.
 
     The condition ``unfinished`` filters nothing. It determines each row's ``is_unfinished``.
     """
+    __traceback_hide__ = True
     if not after and not has_table(OutboxMessage, using):
-        return [], False  # This database has only the task results.
+        return [], None  # This database has only the task results.
     contents = Contents()
     marked = {
         each.topic
@@ -352,32 +372,43 @@ def _batch(
     is_wanted |= may_be_encrypted(
         "payload"
     )  # It comes last, because it converts the payload to text.
-    payload = Case(When(is_wanted, then=F("payload")))
+    # It is read as text, so that only one payload at a time is parsed and kept in memory.
+    payload = Case(When(is_wanted, then=F("payload")), output_field=TextField())
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
     listed = list(rows.values_list("pk", "size", "kind")[:limit])
+    if not listed:
+        return [], None
     sizes = [(pk, size) for pk, size, _ in listed]
     fitting = len(first_within(sizes, _BATCH_BYTES))
-    if any(kind == Kind.RECEIVED for _, _, kind in listed):
+    if unfinished is _PENDING_OR_DEAD and any(kind == Kind.RECEIVED for _, _, kind in listed):
         unfinished = _unfinished(using)  # Only its deliveries show whether such an event waits.
     is_unfinished = Case(When(unfinished, then=True), default=False)
-    found = rows.values_list(
+    found = rows.filter(pk__gte=listed[0][0]).values_list(
         "pk", "message_id", "kind", "topic", "schema_version", payload, "index_tag", is_unfinished
     )
-    batch = [
-        _Row(
-            pk,
-            message_id,
-            kind,
-            topic,
-            version,
-            stored,
-            tag,
-            waits,
-            bool(contents.plaintext_in(topic, stored)),
-        )
-        for pk, message_id, kind, topic, version, stored, tag, waits in found[:fitting]
-    ]
-    return batch, fitting < len(sizes) or fitting == limit
+    read = list(found[:fitting])
+    secrets = secrets_in((json.loads(text) for *_, text, _, _ in read if text), using)
+
+    def parsed() -> Iterator[_Row]:
+        __traceback_hide__ = True
+        for pk, message_id, kind, topic, version, text, tag, waits in read:
+            stored = None if text is None else json.loads(text)
+            has_plaintext = bool(contents.plaintext_in(topic, stored))
+            yield _Row(
+                pk,
+                str(message_id),
+                kind,
+                topic,
+                version,
+                stored,
+                tag,
+                waits,
+                has_plaintext,
+                secrets,
+            )
+
+    has_more = fitting < len(sizes) or fitting == limit
+    return parsed(), read[-1][0] if read and has_more else None
 
 
 def _unfinished(using: str) -> Q:
@@ -390,19 +421,21 @@ def _unfinished(using: str) -> Q:
 
 
 def _is_outdated(row: _Row, task: Task) -> bool:
-    if row.has_plaintext or (task.index and _has_outdated_tag(row, task.using)):
+    if row.has_plaintext or (task.index and _has_outdated_tag(row)):
         return True
+    if row.payload is None:
+        return False
+    ring = keyring_if_configured()
     if row.is_unfinished and row.kind != Kind.RECEIVED:
-        return any(_with_old_key(row)) or any(_unsealed(row))
-    if not has_keyring():
+        return any(_with_old_key(row, ring)) or any(_unsealed(row))
+    if ring is None:
         return False
     has_plaintext = row.kind == Kind.RECEIVED and any(_unsealed(row))
-    return has_plaintext or any(can_decrypt(each.token) for each in _with_old_key(row))
+    return has_plaintext or any(can_decrypt(each.token) for each in _with_old_key(row, ring))
 
 
-def _with_old_key(row: _Row) -> Iterator[_Field]:
+def _with_old_key(row: _Row, ring: Keyring | None) -> Iterator[_Field]:
     """Yield this project's fields that do not have the primary key. Most others show that by their prefix."""
-    ring = keyring_if_configured()
     current = (member_prefix(ring.primary.kid),) if ring else ()
     # In a received event, only what this project has written is its own.
     own = tuple(map(member_prefix, ring.keys)) if ring and row.kind == Kind.RECEIVED else ""
@@ -414,13 +447,13 @@ def _with_old_key(row: _Row) -> Iterator[_Field]:
                 yield found
 
 
-def _has_outdated_tag(row: _Row, using: str) -> bool:
+def _has_outdated_tag(row: _Row) -> bool:
     if not row.index_tag:
         return False
     is_old = _tag_kid(row) != keyring(INDEX).primary.kid or has_stale_tag(
-        row.topic, row.schema_version, row.payload, row.index_tag
+        row.topic, row.schema_version, row.payload, row.index_tag, row.secrets
     )
-    return is_old and (row.is_unfinished or _can_retag(row, using))
+    return is_old and (row.is_unfinished or _can_retag(row))
 
 
 def _census(rows: Iterable[_Row], other_kids: Iterable[str]) -> Census:
@@ -441,7 +474,7 @@ def _census(rows: Iterable[_Row], other_kids: Iterable[str]) -> Census:
 
 
 def _needed_key(encrypted: _Field, row: _Row) -> NeededKey:
-    _, token, header, topic = encrypted
+    token, header, topic = encrypted.token, encrypted.header, encrypted.foreign_topic
     if row.kind == Kind.RECEIVED and (not header.kid or _waits_for_shared_key(token, row)):
         return NeededKey(header.kid)
     if topic and row.is_unfinished:
@@ -454,43 +487,44 @@ def _waits_for_shared_key(token: str, row: _Row) -> bool:
     return row.is_unfinished and may_need_keyring(token) and not can_decrypt(token, imported=True)
 
 
-def _keyring_fields(row: _Row | OutboxMessage) -> list[_Field]:
+def _keyring_fields(row: _Row) -> list[_Field]:
     """Return the encrypted fields, except those that need a person's key."""
     members = find_encrypted_fields(row.payload)
     return [found for member in members if (found := _field(member, row))]
 
 
-def _field(member: Member, row: _Row | OutboxMessage) -> _Field | None:
+def _field(member: Member, row: _Row) -> _Field | None:
     token = member.value[WRAPPER]
     header = member_header(token)
     if header.needs_subject_key:
         return None
-    return _Field(member, token, header, _foreign_topic(member, header, row))
+    return _Field(member, token, header, _foreign_topic(member, token, header, row))
 
 
-def _own_fields(row: _Row | OutboxMessage) -> list[_Field]:
+def _own_fields(row: _Row) -> list[_Field]:
     """Return the encrypted fields, except those that need a person's key or another service's key."""
     return [each for each in _keyring_fields(row) if not each.foreign_topic]
 
 
-def _foreign_topic(member: Member, header: MemberHeader, row: _Row | OutboxMessage) -> str:
+def _foreign_topic(member: Member, token: str, header: MemberHeader, row: _Row) -> str:
     """Return the topic of another service's event in which the field has arrived, or ""."""
-    token, place = member.value[WRAPPER], header.binding
     if row.kind == Kind.RECEIVED:
         if (header.is_erased or header.is_receivers) and may_need_keyring(token):
             return ""  # An erasure or a re-encryption in this project has written it.
-        return str(place["topic"]) if place else row.topic
-    if place is None or place == member.binding(row.topic, row.message_id) or can_decrypt(token):
+        return header.topic if header.is_complete else row.topic
+    place = header.topic, header.message_id, header.pointer
+    is_in_place = place == (row.topic, row.message_id, member.pointer)
+    if is_in_place or not header.is_complete or can_decrypt(token):
         return ""
     is_theirs = can_decrypt(token, imported=True) or is_foreign(member, row.topic, row.message_id)
-    return str(place["topic"]) if is_theirs else ""
+    return header.topic if is_theirs else ""
 
 
 def _tag_kid(row: _Row) -> str:
     return row.index_tag.partition(":")[0]
 
 
-def _unsealed(message: _Row | OutboxMessage) -> Iterator[Member]:
+def _unsealed(message: _Row) -> Iterator[Member]:
     """Yield the personal fields that are stored in plaintext, and a received event's forbidden ones."""
     if message.kind == Kind.RECEIVED:
         for _, member in plaintext_fields(message.topic, message.schema_version, message.payload):

@@ -85,7 +85,7 @@ class Contents:
         return name if name and not is_wrapper(payload[name]) else ""
 
 
-def encrypted_content(value: Any, name: str, topic: str, message_id: UUID, using: str) -> Any:
+def encrypted_content(value: Any, name: str, topic: str, message_id: UUID | str, using: str) -> Any:
     """Encrypt the plaintext of the field ``name`` in the form that its reader expects.
 
     :raises MessageTooLarge: If the database cannot store the ciphertext, which is a third larger.

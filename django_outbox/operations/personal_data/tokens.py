@@ -6,27 +6,31 @@ Two services may give their keys the same id, so only decryption tells whose key
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 from django_outbox.encryption.conf import keyring, topic_keys
 from django_outbox.encryption.exceptions import (
-    DecryptionFailed,
     EncryptionError,
     KeyDisabled,
     SubjectErased,
 )
 from django_outbox.encryption.jwe import (
-    erased_member,
-    member_binding,
+    WRAPPER,
     member_header,
+    member_subject_key,
     needs_other_bytes,
     open_member,
-    seal_member,
-    seal_member_as_receiver,
+    renewed_member,
 )
+from django_outbox.encryption.keys.persons import in_chunks, key_rows, secret_reader, unwrap
 from django_outbox.encryption.rotation import Census
+from django_outbox.event_types.sealing import find_encrypted_fields
+
+#: A function that returns a person's key, given its id, or None without the keyring ``subjects``.
+type Secrets = Callable[[str], bytes] | None
 
 
 class NeededKey(NamedTuple):
@@ -109,12 +113,23 @@ def renewed(token: str) -> str:
     :raises EncryptionError: If the keyring cannot decrypt the token.
     """
     __traceback_hide__ = True
-    ring = keyring()
-    header = member_header(token)
-    if (place := header.binding or member_binding(token)) is None:  # The latter names a damage.
-        raise DecryptionFailed("the encrypted field is damaged: its header is incomplete.")
-    seal = seal_member_as_receiver if header.is_receivers else seal_member
-    try:
-        return seal(open_member(token, keyring=ring, **place), keyring=ring, **place)
-    except SubjectErased:
-        return erased_member(keyring=ring, **place)
+    return renewed_member(token, keyring())
+
+
+def secrets_in(payloads: Iterable[Any], using: str) -> Secrets:
+    """Return a ``secret_reader()`` that reads the keys of all these payloads when it is first called."""
+    if (read_one := secret_reader(using)) is None:
+        return None
+
+    @cache
+    def wrapped_by_id() -> dict[str, str]:
+        fields = (field for payload in payloads for field in find_encrypted_fields(payload))
+        key_ids = {member_subject_key(field.value[WRAPPER]) for field in fields} - {None}
+        parts = (key_rows(using).filter(pk__in=part) for part in in_chunks(key_ids))
+        return {pk: wrapped for rows in parts for pk, wrapped in rows.values_list("pk", "wrapped")}
+
+    def read(key_id: str) -> bytes:
+        wrapped = wrapped_by_id().get(key_id)
+        return read_one(key_id) if wrapped is None else unwrap(wrapped).secret
+
+    return read
