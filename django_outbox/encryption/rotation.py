@@ -66,6 +66,7 @@ from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.encryption.scanning.row_writer import RowWriter
 from django_outbox.encryption.scanning.survey import locations_of, survey
 from django_outbox.encryption.scanning.views import shows_another_field
+from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.foundation.orm.tables import all_rows, database_identity
 
 # The interface of a source, and the data that it returns.
@@ -646,8 +647,12 @@ def _rewrite_batch(columns: Sequence[FieldSource], task: Task, after: Any) -> li
     __traceback_hide__ = True
     batches, end = _read_batch(columns, task, after)
     writer = RowWriter(task.using)
-    for source, batch in zip(columns, batches, strict=True):
-        for pk, old, new in source.rewrites(batch, task):
+    with reading_once():  # The columns of a row usually need the same person's key.
+        rewrites = [
+            list(it.rewrites(batch, task)) for it, batch in zip(columns, batches, strict=True)
+        ]
+    for source, planned in zip(columns, rewrites, strict=True):
+        for pk, old, new in planned:
             try:
                 writer.add(source.field, pk, old, new())
             except EncryptionError as error:

@@ -33,7 +33,13 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
-from django_outbox.encryption.keys.persons import active_tenant, key_rows, rows_by_id, secret_of
+from django_outbox.encryption.keys.persons import (
+    active_tenant,
+    in_chunks,
+    key_rows,
+    rows_by_id,
+    secret_of,
+)
 from django_outbox.encryption.masking import VerifiedValue
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import (
@@ -53,6 +59,7 @@ from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject, subject_column
 from django_outbox.foundation.orm.inserting import insert_missing
+from django_outbox.foundation.orm.reading_once import read_once, reading_once
 
 _RESTORED = "was erased. Run outbox_erase --again."
 
@@ -80,6 +87,29 @@ class _Outdated(NamedTuple):
     target: tuple[str, Subject] | None
     #: The key that has replaced ``key`` after a leak, if there is one.
     successor: SubjectKey | None = None
+
+
+class _KnownKeys:
+    """The persons' keys that the values of one batch use."""
+
+    def __init__(self) -> None:
+        self.by_id: dict[str | None, SubjectKey] = {}
+        #: The newest key of each person who has had more than one, by digest.
+        self.newest: dict[str, SubjectKey] = {}
+
+    def read(self, key_ids: Iterable[str | None], using: str) -> None:
+        """Add those of these keys that are not known yet."""
+        rows = rows_by_id(set(key_ids) - self.by_id.keys(), using)
+        self.by_id |= rows
+        later = key_rows(using).filter(generation__gt=0).order_by("generation")
+        for digests in in_chunks({row.digest for row in rows.values()}):
+            self.newest |= {row.digest: row for row in later.filter(digest__in=digests)}
+
+
+@read_once
+def _known_keys(using: str) -> _KnownKeys:
+    """Return an object that the columns of one batch share."""
+    return _KnownKeys()
 
 
 class SubjectFieldSource(FieldSource):
@@ -117,20 +147,19 @@ class SubjectFieldSource(FieldSource):
     def _outdated(self, batch: list[Any], task: Task) -> Iterator[_Outdated]:
         __traceback_hide__ = True
         key_ids = [crypto.subject_key_id(raw) for _, raw, _ in batch]
-        keys = rows_by_id(key_ids, task.using)
-        newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
+        known = _known_keys(task.using)
+        known.read(key_ids, task.using)
+        keys, newest = known.by_id, known.newest
         is_shared, tenant = may_be_of_other_tenant(self.field.model), active_tenant()
         owner = "" if is_shared else tenant
         is_left = cache(partial(owners.is_left_to_placeholder, self.field, using=task.using))
-        for pk, raw, identifier in batch:
+        for (pk, raw, identifier), key_id in zip(batch, key_ids, strict=True):
             if raw == crypto.ERASED or self._stays_plaintext(raw, task.using):
                 continue
-            subject, key = (
-                named_subject(self.field, identifier),
-                keys.get(crypto.subject_key_id(raw)),
-            )
-            if key and subject and is_left(Subject.of(key.subject), subject):
-                subject = None
+            subject = named_subject(self.field, identifier)
+            key = keys.get(key_id)
+            if key and subject and str(subject) != key.subject:
+                subject = None if is_left(Subject.of(key.subject), subject) else subject
             if key is None and subject is not None and not is_shared:
                 yield _Outdated(pk, raw, None, (tenant, subject))
             elif key is None:
@@ -222,7 +251,8 @@ def _target_secrets(outdated: list[_Outdated], using: str) -> dict[Any, Any]:
             by_tenant[each.target[0]].add(each.target[1])
     secrets: dict[Any, Any] = {}
     for tenant, subjects in by_tenant.items():
-        with in_tenant(tenant or None), in_shard(using):
+        # Answers that were kept for the batch may not be true for this tenant.
+        with in_tenant(tenant or None), in_shard(using), reading_once():
             for subject, secret in subject_keys.secrets_for_writing(subjects, using).items():
                 secrets[tenant, subject] = secret
     return secrets

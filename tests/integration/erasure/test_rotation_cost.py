@@ -6,7 +6,7 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.encryption import erase
-from django_outbox.encryption.rotation import Task, reencrypt
+from django_outbox.encryption.rotation import Task, reencrypt, reencrypt_together, sources
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.personal_data import reencryption
 from django_outbox.operations.personal_data.reencryption import PayloadSource
@@ -94,3 +94,11 @@ def test_an_erasure_between_the_read_and_the_lock_is_not_undone(settings, monkey
     monkeypatch.setattr(reencryption, "verify_for_writing", erase_first)
     reencrypt(PayloadSource(), Task(index=True))
     assert list(OutboxMessage.objects.values_list("index_tag", flat=True)) == ["", "", ""]
+
+
+def test_the_columns_of_a_table_share_one_read_of_the_persons_keys():
+    patient()
+    table = "django_outbox_encryption_subjectkey"
+    columns = [each for each in sources() if each.name.startswith("clinic.patient.")]
+    one = reads_of(table, lambda: reencrypt(columns[0], Task()))
+    assert reads_of(table, lambda: reencrypt_together(columns, Task(), lambda step: None)) == one

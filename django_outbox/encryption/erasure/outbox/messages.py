@@ -292,6 +292,7 @@ class LeftoverSource:
 
     name = "django_outbox.outboxmessage.erased"
     model: type[Model] = OutboxMessage
+    reports_all_work = True
 
     def databases(self) -> Iterable[str]:
         """Return the aliases of the outbox's database and of the shards, if they have the table."""
@@ -322,7 +323,13 @@ class LeftoverSource:
         end.
         """
         rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
-        batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
+        rows = rows.filter(topic__in={topic for topic, _ in topic_subjects})
+        # The other columns are needed only for the rare message that has to be changed.
+        batch = list(
+            rows.only("topic", "schema_version", "headers", "payload", "index_tag", "size")[
+                : task.limit
+            ]
+        )
         with in_shard(task.using):
             changed = sum(_scrub(it, task.using, dry_run=task.dry_run) for it in _leftovers(batch))
         return Step(batch[-1].pk if len(batch) == task.limit else None, changed)
@@ -342,14 +349,20 @@ def _leftovers(batch: Iterable[OutboxMessage]) -> Iterator[OutboxMessage]:
 def _of_erased(messages: list[OutboxMessage]) -> Iterator[OutboxMessage]:
     named = [(message, _subject_of(message), _key_ids(message)) for message in messages]
     subjects = {subject for _, subject, _ in named if subject is not None}
-    rows = subject_keys.current_rows(subjects, subject_keys.keys_alias())
-    erased_keys: set[str] = set()
-    for part in in_chunks({key for _, _, keys in named for key in keys}):
-        erased = key_rows().filter(pk__in=part, wrapped="")
-        erased_keys.update(erased.values_list("pk", flat=True))
+    tenant = active_tenant()
+    by_digest = {subject.digest(tenant): subject for subject in subjects}
+    once_erased = [by_digest[digest] for digest in _erased("digest", by_digest)]
+    rows = subject_keys.current_rows(once_erased, subject_keys.keys_alias())
+    erased_keys = _erased("pk", {key for _, _, keys in named for key in keys})
     for message, subject, keys in named:
         if keys & erased_keys or (subject in rows and not rows[subject].wrapped):
             yield message
+
+
+def _erased(column: str, values: Iterable[str]) -> set[str]:
+    """Return those of the values that an erased key has in this column."""
+    erased = key_rows().filter(wrapped="").values_list(column, flat=True)
+    return {it for part in in_chunks(values) for it in erased.filter(**{f"{column}__in": part})}
 
 
 # Dead letters that were moved from a broker to the database.
