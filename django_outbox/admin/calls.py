@@ -19,8 +19,20 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.inbox import ByMessageId
 from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
+lazy from django_outbox.idempotency.calls import idempotency_key, outcome_in
 
 _resolve_page = on_use("idempotency.admin.resolve_page")
+
+
+def keys_of(call: ExternalCall) -> list[str]:
+    """Return the call's idempotency keys, oldest first. Each repeat by a forced replay has a new one."""
+    return [idempotency_key(call.message_id, call.name, n) for n in range(call.repeats + 1)]
+
+
+def outcome_of(call: ExternalCall) -> Any:
+    """Return the call's decrypted outcome, or raise ``EncryptionError``. It may contain personal data."""
+    __traceback_hide__ = True
+    return outcome_in(call)
 
 
 class CallStateFilter(admin.SimpleListFilter):
@@ -125,9 +137,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     @admin.display(description="Idempotency-Key")
     def idempotency_key(self, call: ExternalCall) -> str:
         """Return the idempotency key that identifies the call in the other system."""
-        from django_outbox.idempotency.calls import idempotency_key
-
-        return idempotency_key(call.message_id, call.name, call.repeats)
+        return keys_of(call)[-1]
 
     @admin.action(description=_("Record the outcome of selected calls…"), permissions=["resolve"])
     def resolve_selected(self, request: HttpRequest, queryset: Any) -> HttpResponse:

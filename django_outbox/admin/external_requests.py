@@ -8,17 +8,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from django_outbox.admin.calls import keys_of, outcome_of
 from django_outbox.admin.links import Links
 from django_outbox.admin.payload import pretty
 from django_outbox.databases import alias_for
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.foundation.startup.lazy import on_use
 from django_outbox.models import CallState, ExternalCall, OutboxMessage
 from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.messages.story import Story, requests_of
-
-_idempotency_key = on_use("idempotency.calls.idempotency_key")
-_outcome_in = on_use("idempotency.calls.outcome_in")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +54,14 @@ def _shown(links: Links, call: ExternalCall, *, revealed: bool) -> ShownRequest:
     problem = ""
     if revealed and has_outcome:
         try:
-            outcome = pretty(_outcome_in(call))
+            outcome = pretty(outcome_of(call))
         except EncryptionError as error:
             # The error is safe to show: it names the keyring and the key.
             problem = str(error)
     url = ""
     if call._state.db == alias_for(ExternalCall):  # The admin lists only these.
         url = links.button(Button("", "django_outbox.externalcall", "change", (call.pk,)))
-    keys = [_idempotency_key(call.message_id, call.name, n) for n in range(call.repeats + 1)]
+    keys = keys_of(call)
     is_abandoned = call.is_abandoned  # type: ignore[attr-defined]  # annotated
     return ShownRequest(
         consumer=call.consumer,
