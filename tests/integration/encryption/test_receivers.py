@@ -133,15 +133,6 @@ def test_the_case_of_a_receivers_name_does_not_matter(rings):
     assert not ExportedKey.objects.exists()
 
 
-def test_the_export_of_a_topic_without_an_event_type_says_so(declare, capsys):
-    declare()
-    capsys.readouterr()
-    export("a")
-    assert capsys.readouterr().err == ""
-    export("a", topic="parcel.snet")
-    assert "'parcel.snet' has no event type" in capsys.readouterr().err
-
-
 def test_a_receiver_whose_keys_are_all_destroyed_is_not_waited_for(rings):
     rings(default=SWAPPED)
     assert refused()

@@ -32,7 +32,6 @@ from django_outbox.encryption.management import (
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.scanning.inventory import not_counted, unseen_places
 from django_outbox.encryption.subjects import has_persons_keys
-from django_outbox.event_types.registry import latest_version
 from django_outbox.foundation.libraries.commands import StrictCommand, SubcommandParser
 
 _COST_OF_DESTROYING = (
@@ -253,11 +252,6 @@ class Command(StrictCommand):
                 ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
             action.count = 1
         self.stdout.write(json.dumps(jwk))
-        if latest_version(topic) is None:
-            self.stderr.write(
-                f"{topic!r} has no event type, so none of its fields is encrypted with this key."
-                " Check the spelling."
-            )
 
     def forget(self, topic: str, recipient: str) -> None:
         """Delete the record of the exports to a service, or raise ``CommandError`` if there is none."""
