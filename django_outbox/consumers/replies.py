@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -121,12 +121,13 @@ def current_run() -> Run | None:
     return _run.get()
 
 
-def replying_as(sender: str, call: Callable[[], object]) -> object:
-    """Call one of a consumer's tasks. Its replies are its own, and not those of the consumer."""
-    __traceback_hide__ = True
-    if run := _run.get():
-        run.sender = sender
-    return call()
+def replying_as(task: str, consumer: Consumer) -> AbstractContextManager[object]:
+    """Return the block for calling one of a consumer's tasks, which has replies of its own."""
+    run = _run.get()
+    if run is None or run.is_in_call:
+        run = _run_of(consumer)
+    run.sender = task
+    return set_to(_run, run)
 
 
 def one_run(consumer: Consumer) -> AbstractContextManager[object]:

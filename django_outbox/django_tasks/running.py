@@ -351,10 +351,10 @@ class _Call(Effect):
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
         self._attempt.is_called = True
         call = partial(self._framework.call, self._result)
-        call = partial(replying_as, self._result.task.module_path, call)
         if self._attempt.is_only_chance:
             call = partial(self._attempt.use_only_chance, call)
-        yield call
+        with replying_as(self._result.task.module_path, consumer):
+            yield call
 
     def guard(self, consumer: Consumer, database: Database) -> TransactionGuard:
         return TransactionGuard(database, Remedies(without_transaction="give the task @non_atomic"))
