@@ -257,12 +257,20 @@ class LaneFinder:
         """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them."""
         for lane, _ in finished:
             self._rewind(lane)
+            self._hurry_above(lane)
         unblocked = unblock_after(self._store, finished)
         # After a retry, they are due before the one that they waited for.
         if unblocked and is_unheard:
             names = {lane.destination_id: lane.name for lane, _ in finished}
             for lane in filter(self._serves, self._store.lanes_of(unblocked, names)):
                 self._rewind(lane)
+
+    def _hurry_above(self, lane: Lane) -> None:
+        """Make the next survey read the more urgent lanes, which may have waited for this one's quota."""
+        for watched in self._watched.values():
+            other = watched.lane
+            if other.destination_id == lane.destination_id and other.niceness < lane.niceness:
+                watched.look_at = -inf
 
     def _is_kept(self, watched: _Watched) -> bool:
         """Return whether to go on reading a lane in which no delivery was found."""

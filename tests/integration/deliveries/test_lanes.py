@@ -17,7 +17,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, Destination, Quota
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_postgresql
 from tests.support.deliveries import send
@@ -288,3 +288,20 @@ def test_deliveries_for_many_consumers_are_inserted_in_several_statements_in_ord
     rows = Delivery.objects.order_by("id")
     assert len(set(rows.values_list("created_at"))) == 3
     assert list(rows.values_list("status", flat=True)) == ["pending"] * 3 + ["blocked"] * 6
+
+
+def test_an_urgent_lane_that_waits_for_a_quota_is_read_as_soon_as_a_claim_ends():
+    consumers()
+    send(1, 2)
+    send(3, priority=10)
+    Relay().drain()
+    quota = Quota.objects.create(
+        destination=Destination.objects.get(name="ledger"), not_before=DatabaseNow() + HOUR
+    )
+    finder = lanes.LaneFinder(store_for(), lambda lane: True, 3600.0)
+    finder.is_listening = True
+    _urgent, backlog = finder.lanes(["ledger"])
+    quota.delete()
+    finder.look_again(backlog)
+    assert {lane.niceness for lane in finder.lanes(["ledger"]) if lane.due_in <= 0} == {-10, 0}
+    assert finder.was_partial
