@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
-from kombu.transport import memory
+from kombu.transport import memory, virtual
 
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.wakeups import sender
@@ -66,6 +66,8 @@ def _create_once(channel, queue, **kwargs):
 def shop(database, settings, monkeypatch):
     for name in ("_new_queue", "_queue_for"):
         monkeypatch.setattr(memory.Channel, name, _create_once)
+    # Its own close() iterates over the queues, to which the sender's thread may be adding one.
+    monkeypatch.setattr(memory.Channel, "close", virtual.Channel.close)
     monkeypatch.setattr(state, "periodic_apps", set())
     monkeypatch.setattr(sender, "_sender", sender._Sender())
     made = Shop()
