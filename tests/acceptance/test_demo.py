@@ -104,6 +104,7 @@ def test_the_demo_shows_a_messages_life_and_can_be_run_again(root: Path) -> None
     assert (root / "development.keys").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.full
 def test_the_demo_does_not_rotate_keys_that_it_was_given(root: Path) -> None:
     keys = {"OUTBOX_KEYRING": entry("old"), "OUTBOX_INDEX_KEYRING": entry("i1")}
     assert "OUTBOX_KEYRING is set" in line(manage_well("outbox_demo", root=root, **keys), "skipped")

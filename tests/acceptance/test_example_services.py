@@ -67,6 +67,7 @@ def wait_for_rows(terminals, service, rows, number):
     terminals.wait_until(lambda: query(terminals, service, sql)[0] >= number, sql)
 
 
+@pytest.mark.full
 def test_each_invoice_is_booked_once_although_the_relay_and_the_worker_are_killed(terminals):
     directory = terminals.directory
     terminals.reader.do(SET_UP)

@@ -187,6 +187,7 @@ def test_a_project_in_mongodb_sends_consumes_and_shows_its_events(
     project.run("$ migrate", WORK)
 
 
+@pytest.mark.full
 def test_outbox_consume_runs_a_consumer_task_on_the_calls_that_wait_in_its_queue(
     mongodb: Any, rabbitmq: Any, tmp_path: Path, request: Any
 ) -> None:

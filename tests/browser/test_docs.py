@@ -37,6 +37,7 @@ def html(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_no_table_is_cut_off_and_no_picture_is_missing(chromium: Browser, html: Path) -> None:
     page = chromium.new_page(viewport={"width": 1280, "height": 900})

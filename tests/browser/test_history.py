@@ -35,6 +35,7 @@ def a_day(database):
         store(now - ago, {TOTAL: figures, RELAYS: Figures(handled, 0)})
 
 
+@pytest.mark.full
 def test_the_charts_are_readable_and_their_table_stays_open(sit_down, a_day):
     somebody = sit_down("view")
     page = somebody.visit(f"{LIST}dashboard/")

@@ -61,6 +61,7 @@ def store_long_rows():
         delivered(LONG, 12, queue, last_error=ERROR, **columns)
 
 
+@pytest.mark.full
 def test_twelve_rows_are_on_the_first_screen_with_no_worker(operator):
     store_backlog()
     photograph(operator.visit(f"{LIST}?state=waiting"), "incident")

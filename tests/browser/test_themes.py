@@ -61,6 +61,7 @@ def check(somebody, server, name):
     assert somebody.complaints == [], name
 
 
+@pytest.mark.full
 def test_every_page_opens_and_messages_can_be_requeued(server, sit_down, everything):
     somebody = sit_down()
     User.objects.update(is_superuser=True)

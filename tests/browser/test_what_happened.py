@@ -106,6 +106,7 @@ def test_a_received_invoice_is_found_with_its_request_and_its_past(support):
         support.look("replayed-narrow")
 
 
+@pytest.mark.full
 def test_a_dead_invoice_is_discarded_for_all_and_restored_for_one(support):
     page = support.page
     failing = (consumer(it, "invoice.#", handler=fail, max_attempts=1) for it in ("ledger", "mail"))

@@ -185,7 +185,7 @@ def order(*totals):
     return [enqueue("order.placed", {"id": total, "total": total}) for total in totals]
 
 
-@pytest.mark.full_except("celery")
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.timeout(500)
 @on_postgresql

@@ -196,7 +196,7 @@ def test_the_readme_keeps_calls_books_an_invoice_and_encrypts_a_field(project):
     follow_the_readme(project)
 
 
-@pytest.mark.full_except("rabbitmq")
+@pytest.mark.full
 @pytest.mark.parametrize("project", ["rabbitmq", "redis"], indirect=True)
 def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.start("worker", WORKER)

@@ -292,6 +292,7 @@ def test_a_closed_account_cannot_log_in_and_its_address_is_in_no_table(tmp_path)
     )
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_closed_allauth_account_is_found_in_no_table_and_by_no_lookup(tmp_path):
     run_site(

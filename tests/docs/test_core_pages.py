@@ -72,6 +72,7 @@ def test_an_invoice_goes_through_rabbitmq_and_outlives_its_first_key(project, ra
     assert sorted(project.query(ENTRIES)) == ["A-1", "A-2"]
 
 
+@pytest.mark.full
 def test_the_checks_name_only_a_task_that_the_recipe_does_not_reach(project):
     renamed = 'consumer_name="ledger.book", topics='
     follow_the_page(project, lambda text: text.replace("topics=", renamed))

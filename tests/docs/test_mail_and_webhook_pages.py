@@ -81,6 +81,7 @@ def test_the_page_on_mail(tmp_path):
     assert [each.recipients for each in server.accepted] == [[f"{n}@example.com"] for n in names]
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_the_page_on_incoming_webhooks_without_aiohttp(tmp_path, no_forks):
     files, _ = read("receive-webhooks.md")

@@ -91,6 +91,7 @@ def wait_for_shipments(connection, *numbers):
     assert column(connection, "SELECT invoice FROM shipments") == list(numbers)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_duplicates_are_skipped_and_bad_messages_become_dead_letters(
     database, rabbitmq, queue, shipping, start_consumer

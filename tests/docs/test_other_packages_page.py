@@ -252,6 +252,7 @@ assert Record.objects.values(*VALUES).get() == VALUES
 """
 
 
+@pytest.mark.full
 def test_factories_graphql_and_tables(tmp_path):
     with small_project(tmp_path, "sqlite", "crm", "django_tables2", *DJANGO) as project:
         project.write("settings.py", SITE)
@@ -440,6 +441,7 @@ for exclude, is_copied in [((), True), (("tax_id", "born"), False)]:
 """
 
 
+@pytest.mark.full
 def test_the_checks_name_what_audit_logs_copy_and_the_recipes_prevent_it(tmp_path):
     apps = ["crm", "auditlog", "easyaudit", "reversion", "django.contrib.sessions", *DJANGO, *OURS]
     with small_project(tmp_path, "sqlite", *apps) as project:
@@ -595,6 +597,7 @@ assert [each.split()[0] for each in errors("E109")] == ["crm.LedgerEvent"]
 """
 
 
+@pytest.mark.full
 @on_postgresql
 def test_history_tables_are_encrypted_rotated_and_erased(tmp_path, database):
     apps = ["crm", "pghistory", "pgtrigger", "simple_history", *DJANGO]

@@ -105,6 +105,7 @@ def workers(project):
         process.wait(120)
 
 
+@pytest.mark.full
 def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_blocker):
     with django_db_blocker.unblock(), small_project(tmp_path, "postgresql") as project:
         project.env["APPS"] = "django_outbox,shop"

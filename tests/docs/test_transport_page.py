@@ -75,6 +75,7 @@ EXAMPLES = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_the_transport_of_the_page_conforms_and_delivers(tmp_path, redis_server):
     for name, code in EXAMPLES.items():

@@ -77,6 +77,7 @@ def test_the_first_booking_takes_at_most_eleven_commands_and_no_key():
     assert re.findall("encrypt|key", code, re.IGNORECASE) == []
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_an_invoice_that_is_issued_before_the_ledger_exists_is_booked(terminals):
     terminals.reader.do(BILLING.replace(INSTALLATION, ""))

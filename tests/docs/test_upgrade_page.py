@@ -159,6 +159,7 @@ def fail(message):
 """
 
 
+@pytest.mark.full
 def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_blocker):
     with (
         django_db_blocker.unblock(),

@@ -172,6 +172,7 @@ def test_the_database_transport_handles_each_event_once_and_in_order(shop, relea
     shop.assert_booked_in_order()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "broker", ["redis_server", pytest.param("rabbitmq", marks=pytest.mark.deep)]
 )

@@ -148,6 +148,7 @@ def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_pat
     assert seen.read_text().count('"handling"') < 25
 
 
+@pytest.mark.full
 def test_both_time_limits_count_as_attempts(woken):
     woken.worker()
     woken.beat()
@@ -245,6 +246,7 @@ def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, t
     assert list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True)) == ids
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_database_outage_repeats_no_webhook(woken, database, settings, outbox_settings):
     woken.outbox |= {

@@ -37,7 +37,7 @@ def start(request, woken):
     return start
 
 
-@pytest.mark.full_except("celery")
+@pytest.mark.full
 @pytest.mark.parametrize(
     "rival",
     ["notices nothing"]

@@ -109,6 +109,7 @@ def test_an_event_above_max_allowed_packet_holds_up_neither_events_nor_dead_lett
     wait_until(StoredDeadLetter.objects.exists, "the small dead letter is in the table")
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_value_that_only_the_database_refuses_is_the_only_dead_letter(receiver):
     call_command("outbox_topology")
@@ -156,6 +157,7 @@ def test_a_reader_gives_way_to_another_consumer_and_other_workers_run_none(recei
     assert "the queue" not in elsewhere.text
 
 
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize("exists", [False, True], ids=["new", "existing"])
 def test_a_new_queue_is_a_quorum_queue_and_an_existing_classic_one_stays(
@@ -250,6 +252,7 @@ def test_events_wait_for_a_task_that_is_deployed_later(receiver):
     assert sorted(receiver.handled(2)) == sorted(ids)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_call_that_is_not_due_runs_after_a_requeue_and_its_id_is_not_logged(receiver):
     sender = receiver.sender

@@ -165,6 +165,7 @@ def test_a_full_server_slows_a_worker_down_but_does_not_stop_it(role, site, pool
     assert_each_runs_once(site)
 
 
+@pytest.mark.full
 def test_a_task_that_outlives_an_outage_of_the_database_does_not_start_again(
     role, other_role, site
 ):

@@ -306,7 +306,7 @@ def test_celery_reports_the_same_about_each_call(open_site, pool):
     compare(open_site, observe)
 
 
-@pytest.mark.full_except("prefork")
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_a_backlog_is_in_the_queue_and_a_warm_shutdown_leaves_it_there(open_site, pool):
     def observe(site):

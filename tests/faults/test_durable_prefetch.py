@@ -31,7 +31,7 @@ def take_next(project, rabbitmq):
     return {kind for each in arguments for kind in (ENVELOPE, MARKER) if kind in each}
 
 
-@pytest.mark.full_except("gevent")
+@pytest.mark.full
 @on_postgresql
 @pytest.mark.parametrize("pool", ["gevent", "solo"])
 def test_a_lost_envelope_is_sent_again_but_a_prefetched_one_is_not(

@@ -64,6 +64,7 @@ def test_no_process_inherits_a_lock_and_an_idle_worker_has_four_threads(site, fo
     assert worker.stop() == 0
 
 
+@pytest.mark.full
 @on_postgresql
 @sizes
 def test_plain_tasks_run_while_the_database_is_silent(site, forks):

@@ -44,6 +44,7 @@ def run(*arguments):
     return out.getvalue()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "receiver", ["classic", pytest.param("quorum", marks=pytest.mark.deep)], indirect=True
 )

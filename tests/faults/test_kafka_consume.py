@@ -269,6 +269,7 @@ def test_batches_are_handled_together_and_keep_their_order(
     assert applied(messages) == {"1": list(range(1, 51)), "2": list(range(1, 51))}
 
 
+@pytest.mark.full
 def test_an_outage_of_the_brokers_loses_nothing(
     database: Database, group: Group, workers: Workers
 ) -> None:

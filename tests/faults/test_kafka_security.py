@@ -73,7 +73,7 @@ def write(database: Database, **payload: Any) -> Any:
         return enqueue(received().topic, payload).message_id
 
 
-@pytest.mark.full_except("SCRAM")
+@pytest.mark.full
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512"])
 def test_one_config_lets_every_command_in(
     database: Database, broker: KafkaBroker, workers: Workers, outbox_settings: Any, mechanism: str

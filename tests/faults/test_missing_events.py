@@ -208,6 +208,7 @@ def test_a_staging_copy_that_takes_the_first_events_of_a_new_relay_is_reported(p
     pair.cure(4)
 
 
+@pytest.mark.full
 def test_a_database_that_goes_back_under_a_running_reader_is_reported(pair):
     tables = ["receivedseries", "outboxmessage", "delivery", "processedmessage"]
     tables = ["shop_entry", *(f"django_outbox_{each}" for each in tables)]
@@ -220,6 +221,7 @@ def test_a_database_that_goes_back_under_a_running_reader_is_reported(pair):
     pair.cure(3)
 
 
+@pytest.mark.full
 def test_dead_letters_are_not_missed(pair):
     pair.issue(size=20_000)
     pair.issue_and_book()

@@ -400,6 +400,7 @@ def test_heartbeats_are_served_while_a_handler_works(database, plant, workers, t
     assert plant.is_empty()
 
 
+@pytest.mark.full
 def test_the_connection_is_made_again_after_it_was_cut(database, plant, workers):
     with plant.broker.proxy() as proxy:
         plant.settings["URL"] = plant.broker.through(proxy)

@@ -136,6 +136,7 @@ def test_a_message_over_the_broker_s_limit_is_rejected_and_no_other(low_limits, 
     assert outcomes(publisher.publish(make_messages(5))) == {Outcome.CONFIRMED: 5}
 
 
+@pytest.mark.full
 def test_a_bad_message_of_one_thread_does_not_charge_the_other_s(low_limits):
     publisher, queue, broker = low_limits
     good = [make_messages(100) for _ in range(10)]
@@ -195,6 +196,7 @@ def test_a_message_that_makes_the_broker_close_the_whole_connection_is_found(
     assert set(broker.ids(queue)) == {m.id for i, m in enumerate(sent) if i != 9}
 
 
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("rabbitmqctl") is None, reason="makes a user with rabbitmqctl")
 def test_a_topic_that_the_user_may_not_write_is_rejected_and_no_other(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()
@@ -247,6 +249,7 @@ def test_other_queues_get_each_message_but_not_each_retry_while_a_queue_is_full(
     wait_until(lambda: set(outcomes(publisher.publish(sent))) == {Outcome.CONFIRMED}, "all pass")
 
 
+@pytest.mark.full
 def test_a_queue_that_never_confirms_postpones_its_messages_and_no_other(rabbitmq_node):
     broker = rabbitmq_node.broker
     exchange = broker.exchange()

@@ -268,6 +268,7 @@ def test_a_database_that_somebody_holds_locked_is_waited_for(
     wait_until(lambda: "The database is back" in caplog.text, "and says so")
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_database_that_is_away_is_not_said_to_be_back_while_the_broker_is_down(
     database, outbox_settings, caplog

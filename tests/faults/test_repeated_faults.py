@@ -78,6 +78,7 @@ def test_a_topic_without_a_queue_is_told_once_and_goes_out_once_it_has_one(
     assert len(lines(relay, "no queue")) < 10
 
 
+@pytest.mark.full
 def test_a_broken_task_is_told_once_by_each_process_and_counted(called: Any) -> None:
     worker = called.worker()
     called.call(*(foreign({"do": "raise", "name": "Ada"}) for _ in range(COUNT)))

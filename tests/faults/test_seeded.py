@@ -44,7 +44,7 @@ def run_series(folder, server, arguments, **options):
     return results
 
 
-@pytest.mark.full_except("postgresql")
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("server", "seed", "options"),
     [
@@ -157,6 +157,7 @@ def test_the_rules_of_scheduling_hold_in_each_pool_with_each_kind_of_prefetching
     assert all(each["most_rounds"] > 0 for each in results)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_two_services_keep_effects_and_order_while_the_reader_fails(tmp_path):
     kinds = "reader.kill reader.pause.before_commit database.unreachable broker.unreachable"

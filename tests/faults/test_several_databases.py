@@ -58,7 +58,7 @@ def wait_for(project, aliases, count, kind="shipped"):
     wait_until(has_all, f"{count} orders are {kind} in {aliases}", every=0.1, patience=90)
 
 
-@pytest.mark.full_except("celery")
+@pytest.mark.full
 @pytest.mark.parametrize("runner", ["outbox_consume", "celery"])
 def test_committed_events_take_effect_once_through_kills_and_an_outage(
     project, north, runner, request

@@ -45,6 +45,7 @@ def work(say):
         call_command("outbox_consume", "--concurrency", "4")
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @on_postgresql_and_mysql
 def test_tasks_with_one_lock_never_overlap_while_workers_are_killed(database):

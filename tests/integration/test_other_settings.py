@@ -51,12 +51,13 @@ def tour(project: str, **environment: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.full_except("naive times", "autocommit off", "a replica that lags")
+@pytest.mark.full_except("autocommit off", "a replica that lags")
 @pytest.mark.parametrize("project", PROJECTS)
 def test_every_command_page_and_probe_works_with(project: str) -> None:
     tour(project)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("vendor", ["mysql", "sqlite"])
 def test_times_without_a_zone_are_right_on(vendor: str) -> None:
     if vendor == "mysql":
@@ -64,6 +65,7 @@ def test_times_without_a_zone_are_right_on(vendor: str) -> None:
     tour("naive times in UTC", PROJECT_VENDOR=vendor)
 
 
+@pytest.mark.full
 def test_every_command_page_and_probe_works_behind_a_pooler() -> None:
     services.require(services.POSTGRESQL_URL, "PostgreSQL")
     with pgbouncer(sessions=5) as port:

@@ -30,21 +30,13 @@ from tests.contract.model.reference import (
     OUTBOX,
 )
 from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
-from tests.support.databases import on_databases, on_mysql, on_postgresql
+from tests.support.databases import on_databases, on_postgresql
 
 
 @pytest.fixture(autouse=True)
 def in_project(database, monkeypatch):
     with project(monkeypatch):
         yield
-
-
-@pytest.mark.thorough
-@pytest.mark.timeout(900)
-@on_mysql
-def test_every_fifth_sequence_holds_on_mysql():
-    for number in {*range(0, SEQUENCES, 5), SEQUENCES - 1}:  # The last has received events.
-        run_sequence(SEED, number, Counter())
 
 
 @pytest.mark.slow

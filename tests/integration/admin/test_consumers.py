@@ -458,6 +458,7 @@ def test_the_database_transport_is_not_told_about_brokers(browse, failing):
         assert not re.findall(r"(?i)broker|debezium|topology", client.get(address).text), address
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @on_every_database
 @pytest.mark.deep_on("mysql")

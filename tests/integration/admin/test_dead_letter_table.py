@@ -271,6 +271,7 @@ def test_a_dead_message_of_the_outbox_says_who_requeued_it(browse):
     assert "Requeue: the binding exists" in browse("view").get(f"{LIST}{dead.pk}/change/").text
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_200_consumers_and_20000_dead_letters_take_the_queries_of_a_small_project(browse, orders):
     client = browse(*OPERATOR)

@@ -131,6 +131,7 @@ def look_at_the_rest(client: Client, most: int) -> None:
 EVERY_PERMISSION = ("view", "requeue", "discard", "replay", "reveal")
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_every_list_reads_a_bounded_number_of_rows_by_index(
     database: Database, browse: Any, monkeypatch: pytest.MonkeyPatch

@@ -154,6 +154,7 @@ def test_the_page_of_a_consumer_or_task_needs_at_most_37_queries(above):
     assert above(37, lists_of_deliveries()) == {}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("consumers", [30])
 def test_more_consumers_need_no_more_queries(above):
     assert above(30, lists()) == {}

@@ -97,6 +97,7 @@ def test_a_letter_whose_queue_is_gone_stays(group: Group, monkeypatch: pytest.Mo
     assert str(message.id) in command()
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_a_broker_that_is_away_and_a_topic_that_is_not_there_are_said(group: Group) -> None:
     with pytest.raises(CommandError, match=r"no topic 'nobody\.made\.it'"):

@@ -74,6 +74,7 @@ def test_dead_letters_that_kafka_would_delete_are_a_conflict(
     assert f"{queue}.dead (its retention.ms is 604800000, not -1)" in capsys.readouterr().out
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_a_cluster_that_is_away_is_said(configured: Any) -> None:
     configured(SERVERS="127.0.0.1:1")

@@ -160,6 +160,7 @@ def work():
         consume("--skip-checks")
 
 
+@pytest.mark.full_except("deliveries")
 @pytest.mark.parametrize("is_local", [False, True], ids=["deliveries", "local"])
 @pytest.mark.parametrize("handler", ["consumer", "batch", "task"])
 def test_the_next_message_is_handled_whatever_a_handler_raises_or_returns(

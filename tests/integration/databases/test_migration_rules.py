@@ -339,6 +339,7 @@ def zero_downtime_backend(database, monkeypatch, settings):
     monkeypatch.setattr(connection.features, "supports_combined_alters", False)
 
 
+@pytest.mark.full
 @on_postgresql
 def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
     zero_downtime_backend, monkeypatch
@@ -358,6 +359,7 @@ def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
     assert schema() == before
 
 
+@pytest.mark.full
 @on_postgresql
 def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finished(
     zero_downtime_backend,
@@ -377,6 +379,7 @@ def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finishe
     assert schema() == before
 
 
+@pytest.mark.full
 @on_mongodb
 def test_a_rollback_on_mongodb_is_not_refused_because_it_keeps_the_documents(database):
     write(database, new_message())

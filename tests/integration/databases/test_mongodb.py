@@ -239,6 +239,7 @@ def test_people_can_do_with_messages_what_they_can_elsewhere(database: Database)
     assert len(locmem.outbox) == 3
 
 
+@pytest.mark.full
 def test_a_server_that_is_away_is_an_outage(database: Database) -> None:
     with another_server() as server:
         assert database.claim(LIMITS, "host:1") is None

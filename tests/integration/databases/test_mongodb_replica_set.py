@@ -26,7 +26,7 @@ from tests.support.mongodb import failing, with_options
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, wait_until
 
-pytestmark = on_mongodb
+pytestmark = [on_mongodb, pytest.mark.full]
 
 #: What a primary answers when too few members confirm a write in time, and when it steps down meanwhile.
 TIMED_OUT = {"code": 64, "errmsg": "timed out", "errInfo": {"wtimeout": True}}

@@ -101,6 +101,7 @@ def indexes(table):
     return dict(ask("SELECT indexname, indexdef FROM pg_indexes WHERE tablename = %s", table))
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_migration_indexes_each_partition_without_blocking_writes(months):
     def counts():

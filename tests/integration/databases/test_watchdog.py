@@ -225,6 +225,7 @@ def under_gevent(*arguments):
             client.kill()
 
 
+@pytest.mark.full
 @on_postgresql_and_mysql
 def test_under_gevent_a_silent_connection_is_cut_and_a_slow_statement_is_not(database, proxy):
     sleep = "pg_sleep" if connection.vendor == "postgresql" else "SLEEP"

@@ -243,6 +243,7 @@ SPLIT = {"a": "order.placed", "b": "order.paid"}
 
 
 @on_every_database
+@pytest.mark.full_except("narrowed", "swapped")
 @pytest.mark.parametrize(
     ("before", "after"),
     [

@@ -104,7 +104,7 @@ def python(tmp_path):
     return run
 
 
-@pytest.mark.full_except("0.11.0")
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", ["0.6.1", "0.7.0", "0.8.1", "0.9.0", "0.11.0"])
 def test_the_versions_that_wagtail_installs_work_on_the_lts_release(python, version):
@@ -112,6 +112,7 @@ def test_the_versions_that_wagtail_installs_work_on_the_lts_release(python, vers
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.canary
 @needs_django_6
 @pytest.mark.thorough
@@ -121,6 +122,7 @@ def test_tasks_of_the_backport_and_of_django_run_side_by_side(python, version):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.full
 @needs_django_6
 @pytest.mark.thorough
 def test_tasks_and_results_of_the_backport_survive_the_upgrade_to_django_6(python, tmp_path):

@@ -35,6 +35,7 @@ INSTALLED_APPS = SHARED_APPS + TENANT_APPS
     schemas.run("$ makemigrations customers", "$ migrate_schemas", "\n".join([CREATE, RUN, *again]))
 
 
+@pytest.mark.full
 def test_a_database_for_each_tenant(databases):
     settings = DATABASES + EXAMPLES["settings.py, with a database for each tenant"] + WEBHOOKS
     databases.write(

@@ -143,6 +143,7 @@ def test_the_events_of_a_generator_are_not_all_in_memory_at_once(database):
         assert beyond_the_result(20_000) < 1.5 * beyond_the_result(5_000)
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_memory_does_not_grow_with_the_number_of_events_if_only_the_count_is_returned(database):
     def peak(count):

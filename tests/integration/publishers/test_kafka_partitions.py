@@ -86,6 +86,7 @@ def relay_until_published(rows):
     wait_until(is_published, "the messages are published")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("outage", ["leader down", "too few replicas", thorough("no leader")])
 @pytest.mark.thorough
 def test_messages_wait_in_order_and_keep_their_attempts(database, cluster, outbox_settings, outage):
@@ -119,6 +120,7 @@ def test_messages_wait_in_order_and_keep_their_attempts(database, cluster, outbo
     assert ids == [str(row.message_id) for row in stuck]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("partitioner", ["murmur2", thorough("consistent")])
 @pytest.mark.thorough
 def test_a_partition_that_is_known_to_be_down_gets_only_trials(cluster, monkeypatch, partitioner):

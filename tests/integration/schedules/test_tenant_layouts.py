@@ -26,7 +26,7 @@ schedule("once", event=Event("year.ended", {}), cron="0 0 1 1 *", per_tenant=Fal
 SCENARIO = "from tests.integration.schedules import in_tenants; in_tenants.occurrences()"
 
 
-@pytest.mark.full_except("True")
+@pytest.mark.full
 @pytest.mark.parametrize("has_own_outbox", [False, True])
 def test_a_schema_for_each_tenant(schemas, has_own_outbox):
     own = "TENANT_APPS.append('django_outbox')\n" if has_own_outbox else ""

@@ -36,6 +36,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
     schemas.run(*steps, SCENARIO)
 
 
+@pytest.mark.full
 def test_a_database_for_each_tenant(databases):
     settings = layouts.DATABASES + layouts.EXAMPLES["settings.py, with a database for each tenant"]
     layouts.write_shop(databases, f"{settings}{SETTINGS}INSTALLED_APPS.append('{APP}')")

@@ -51,6 +51,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
     )
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_key_commands_cover_django_tenants_without_the_setting(schemas):
     without = "del OUTBOX_TENANTS\nSILENCED_SYSTEM_CHECKS = ['django_outbox.E051']\n"
@@ -75,13 +76,14 @@ def test_a_database_for_each_tenant(databases):
     )
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_without_the_hook_the_inbox_follows_the_relay_into_its_database(databases):
     write_shop(databases, DATABASES + 'DATABASE_ROUTERS = ["tenancy.Router"]\n')
     databases.run(*MIGRATE[:2], "$ migrate --database acme", *scenarios("relay_without_hook"))
 
 
-@pytest.mark.full_except("TENANT_APPS")
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
 def test_dead_letters_with_a_schema_for_each_tenant(schemas, rabbitmq, outbox_in):
@@ -206,6 +208,7 @@ def restore_a_tenant(project, settings, *steps):
     project.run(*steps, "from tests.integration.tenants import restores; restores.run_all()")
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_restores_with_the_keys_in_each_schema(schemas):
     settings = EXAMPLES["settings.py, with django-tenants"]

@@ -219,6 +219,7 @@ def test_max_messages_concurrency_and_once_work_on_kafka(group):
     assert sorted(booked()) == list(range(20))
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 def test_runs_of_once_on_kafka_continue_a_retry_schedule(group):
     attempts = []

@@ -88,6 +88,7 @@ def close_with_an_assignment_waiting(say, config):
     os._exit(0)
 
 
+@pytest.mark.full
 @pytest.mark.thorough
 @pytest.mark.parametrize("config", [{}, {"group.protocol": "consumer"}, {"group.instance.id": "1"}])
 def test_closing_during_a_rebalance_does_not_freeze_the_process(config):

@@ -50,6 +50,7 @@ def read(source, last):
     return len(offsets)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_stopped", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_unread_records_are_reported_until_they_are_dismissed(group, is_stopped):
     send(group, 1)
@@ -69,6 +70,7 @@ def test_unread_records_are_reported_until_they_are_dismissed(group, is_stopped)
     assert missing_events("default") == []
 
 
+@pytest.mark.full
 def test_a_new_group_misses_nothing(group):
     send(group, 40, size=200_000)
     with source_of(group) as source:
