@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [checks, suite, variants, sql, celery, brokers, django52, django60]
+        part: [checks, suite, variants, sql, celery, brokers, servers, django52, django60]
     uses: ./.github/workflows/steps.yml
     with:
       steps: ${{ matrix.part }}
