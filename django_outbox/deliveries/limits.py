@@ -10,7 +10,6 @@ up a burst of calls.
 Django tasks share their lanes, so the fan-out gives a limited task lanes of its own, by storing its name in
 ``Delivery.limited_task``. If the limit or the postponement came later, the claim that meets its deliveries
 *diverts* them there.
-See docs/decisions/limits.md.
 """
 
 from __future__ import annotations

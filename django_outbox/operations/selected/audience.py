@@ -1,7 +1,7 @@
 """Name the consumers for which an action applies, and those for which the same messages still run.
 
 Every confirmation page and every ``--dry-run`` shows the lines of one ``Audience``. See
-docs/decisions/recovery-actions.md.
+docs/decisions/recovery.md.
 """
 
 from __future__ import annotations

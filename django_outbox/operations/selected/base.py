@@ -1,7 +1,7 @@
 """The one interface to selected work, whether it is in the outbox, has deliveries or is a dead letter.
 
 A preview and the action itself count in the same terms, and ask the same code what to skip. See
-docs/decisions/recovery-actions.md.
+docs/decisions/recovery.md.
 """
 
 from __future__ import annotations
