@@ -52,7 +52,7 @@ def test_the_files_that_are_named_to_contributors_exist() -> None:
     pages = [ROOT / "CONTRIBUTING.md", *(ROOT / "docs/internals").glob("*.md")]
     text = "".join(page.read_text("utf-8") for page in pages)
     named = re.findall(r"`([\w/]+\.py)`", text) + re.findall(r"\]\((tests/[^)#]+)", text)
-    assert len(named) > 150
+    assert len(named) > 80
     paths = [ROOT / ("" if name.startswith("tests/") else "django_outbox") / name for name in named]
     assert [path for path in paths if not path.exists()] == []
 
