@@ -13,6 +13,19 @@ PATH = Path(__file__).parents[2] / "docs/reference/commands.md"
 GENERATED = re.compile(r"(<!-- options of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 #: The page explains this option once, in its introduction.
 IN_INTRODUCTION = "The alias of the outbox's database. Default: all of OUTBOX['DATABASES']."
+#: The commands for running and recovering messages. Of the others, the page only names the options.
+DESCRIBED = {
+    "outbox_relay",
+    "outbox_consume",
+    "outbox_stats",
+    "outbox_pause",
+    "outbox_resume",
+    "outbox_requeue",
+    "outbox_discard",
+    "outbox_stop",
+    "outbox_replay",
+    "outbox_dead_letters",
+}
 
 
 def options(parser, prefix=""):
@@ -27,6 +40,20 @@ def options(parser, prefix=""):
             yield prefix + name, re.sub(r"([*<])", r"\\\1", meaning.replace("%%", "%"))
 
 
+def names_of(parser):
+    """Return a list of the options' names, with one item for each subcommand."""
+    by_subcommand = {}
+    for option, meaning in options(parser):
+        subcommand, _, name = option.rpartition(" ")
+        if meaning != IN_INTRODUCTION:
+            by_subcommand.setdefault(subcommand, []).append(f"`{name}`")
+    lines = []
+    for subcommand, names in by_subcommand.items():
+        label = f"`{subcommand}`" if subcommand else "Options"
+        lines.append(f"- {label}: {', '.join(names)}\n")
+    return "".join(lines)
+
+
 def with_current_options(page):
     """Describe each option once. A later command with the same option links to the first."""
     first_with = {}
@@ -34,12 +61,14 @@ def with_current_options(page):
     def listed(found):
         name = found[2]
         parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
+        if name not in DESCRIBED:
+            return f"{found[1]}\n{names_of(parser)}\n{found[3]}"
         by_text = {}
         for option, meaning in options(parser):
             if meaning == IN_INTRODUCTION:
                 continue
             alike = meaning.replace("Resume this", "Pause this")
-            first = first_with.setdefault((option.split()[-1], alike), name)
+            first = first_with.setdefault((option, alike), name)
             text = meaning if first == name else f"See [{first}](#{first})."
             by_text.setdefault(text, []).append(f"`{option}`")
         lines = "".join(f"- {', '.join(names)}: {text}\n" for text, names in by_text.items())
