@@ -167,7 +167,7 @@ def name_revoke(message: Any, deliveries: Any) -> None:
     message.size = len(json.dumps(message.payload))
     message.revoked_at = DatabaseNow()  # The true time was not stored.
     for delivery in deliveries.filter(requeues__gte=counter):
-        # Format 19 has counted the requeues without their time.
+        # Release 0.7.0 has counted the requeues without their time.
         message.revoked_at = delivery.requeued_at or delivery.created_at
         deliveries.update(requeued_at=message.revoked_at)
     message.save(update_fields=["payload", "size", "revoked_at"])
