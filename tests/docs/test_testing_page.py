@@ -10,17 +10,15 @@ SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["django_outbox", "django_outbox.encryption", "ledger"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.sqlite3"}}
-OUTBOX = {"CELERY": {"APP": "ledger.celery:app", "RECEIVE_FROM": ["in"]}}
+OUTBOX = {"CELERY": {"APP": "shop.celery:app", "RECEIVE_FROM": ["in"]}}
 """
 CELERY = """
 from celery import Celery
 
-app = Celery("ledger", broker="memory://")
+app = Celery("shop", broker="memory://")
+app.autodiscover_tasks()
 """
-CONSUMERS = """
-from django.core import mail
-
-from django_outbox.consumers import consumer
+EVENTS = """
 from django_outbox.event_types import event_type
 
 
@@ -34,12 +32,6 @@ class InvoiceIssued:
         },
         "required": ["number"],
     }
-
-
-@consumer("invoice.issued", name="ledger.notify")
-def notify(message):
-    address = message.payload.get("email", "accounts@example.com")
-    mail.send_mail(f"Invoice {message.payload['number']}", "", None, [address])
 """
 #: What the page says in words: an event with a personal field, enqueued as the other team would.
 TEST_OF_THE_KEYS = """
@@ -55,11 +47,12 @@ def test_the_customer_is_notified_once(outbox, mailoutbox):
 @pytest.mark.thorough
 def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "manage.py").touch()  # by which pytest-django finds the project
-    (tmp_path / "ledger").mkdir()
-    (tmp_path / "ledger/__init__.py").touch()
-    (tmp_path / "ledger/settings.py").write_text(SETTINGS)
-    (tmp_path / "ledger/celery.py").write_text(CELERY)
-    (tmp_path / "ledger/consumers.py").write_text(CONSUMERS)
+    for package in ("shop", "ledger"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    (tmp_path / "shop/settings.py").write_text(SETTINGS)
+    (tmp_path / "shop/celery.py").write_text(CELERY)
+    (tmp_path / "ledger/events.py").write_text(EVENTS)
     (tmp_path / "ledger/test_keys.py").write_text(TEST_OF_THE_KEYS)
     headings = (
         "Test settings with keys",
