@@ -18,10 +18,10 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - style imports migrations types package canaries
+          - style imports migrations types docs package canaries
           - newcomer quick_oldest
           - released
-          - docs tests
+          - tests
     uses: ./.github/workflows/steps.yml
     with:
       steps: ${{ matrix.steps }}

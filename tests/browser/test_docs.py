@@ -27,9 +27,7 @@ FAULTS = """() => [
 
 @pytest.fixture
 def html(tmp_path: Path) -> Path:
-    """Build the documentation, unless ``.ci/run`` has just done so, and return its folder."""
-    if (built := os.environ.get("TEST_BUILT_DOCS")) and Path(built).exists():
-        return Path(built)
+    """Build the documentation, and return its folder."""
     if not find_spec("sphinx"):
         services.do_without("Sphinx is in the dependency group 'docs'")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

@@ -51,7 +51,7 @@ def read(source, last):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("is_stopped", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_stopped", [True, False])
 def test_unread_records_are_reported_until_they_are_dismissed(group, is_stopped):
     send(group, 1)
     with source_of(group) as source:
