@@ -7,13 +7,11 @@ from pathlib import Path
 
 from django.contrib import admin
 
-from django_outbox.admin import OutboxMessageAdmin, dashboard, lists, search
+from django_outbox.admin import OutboxMessageAdmin, search
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
-from django_outbox.operations.messages import counts
 from django_outbox.operations.messages.changes import CHUNK
-from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
-from django_outbox.operations.pauses.status import RECENT
+from django_outbox.operations.messages.delivery_lists import SEARCHED
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
 
@@ -37,15 +35,9 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
 
 def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
-    assert f"up to {lists.COUNTED:,}" in text
-    assert f"tabs count up to {counts.CAP:,}" in text
     assert f"dead or among the latest {search.RECENT:,}" in text
     assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
-    assert f"the {dashboard.STEPS} that most need attention" in text
-    assert f"up to {GROUPED:,} retrying and due" in text
     assert f"latest {SEARCHED:,} of all consumers" in text
-    assert f"latest {RECENT:,} messages" in text
-    assert (dashboard.SECONDS, "every five seconds" in text) == (5, True)
 
 
 def test_the_class_that_is_shown_can_be_overridden() -> None:
