@@ -3,7 +3,7 @@
 import re
 
 from tests.integration.encryption.conftest import entry
-from tests.support.pages import DOCS
+from tests.support.pages import CELERY_APP, DOCS
 from tests.support.small_project import SETTINGS
 
 TEXT = (DOCS / "howto/erase-a-person.md").read_text("utf-8")
@@ -24,3 +24,10 @@ def write_examples(project, more_settings=""):
     project.write("settings.py", SETTINGS + from_env + EXAMPLES["settings.py"] + more_settings)
     for name in ("crm/models.py", "crm/events.py"):
         project.write(name, EXAMPLES[name])
+
+
+def write_examples_with_the_receiver(project, **outbox):
+    """Write the examples, and the consumer task with which another service follows erasures."""
+    write_examples(project, f"OUTBOX = { {'CELERY': {'APP': 'crm.app:app'}, **outbox} }")
+    project.write("crm/app.py", CELERY_APP)
+    project.write("crm/tasks.py", EXAMPLES["tasks.py in the other service"])

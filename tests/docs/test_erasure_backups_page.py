@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.erasure_page import BACKUPS, CREATE, EXAMPLE, UID, write_examples
-from tests.docs.erasure_page import EXAMPLES as ERASURE_EXAMPLES
+from tests.docs.erasure_page import BACKUPS, CREATE, EXAMPLE, UID, write_examples_with_the_receiver
 from tests.support.small_project import small_project
 
 EXAMPLES = dict(re.findall(EXAMPLE, BACKUPS, re.DOTALL))
@@ -18,14 +17,14 @@ MANAGE = "from django.core.management import execute_from_command_line as run; r
 ERASE = f"$ outbox_erase customer:{UID} --noinput"
 SHOW = "from crm.models import *; print('read', repr(Customer.objects.get().email))"
 COME_BACK = f"""
-from types import SimpleNamespace
-from crm.consumers import follow_the_sender
+from crm.tasks import follow_the_sender
 from django_outbox.consumers.registry import consumers_for
 from django_outbox.encryption import is_erased
+from django_outbox.testing import make_message
 topic, payload = "privacy.subject_began_anew", {{"kind": "customer", "id": "{UID}"}}
 # Order holds only within one consumer.
 assert consumers_for(topic) == consumers_for("privacy.subject_erased") != []
-follow_the_sender(SimpleNamespace(topic=topic, payload=payload))
+follow_the_sender(make_message(topic, payload))
 assert not is_erased("customer:{UID}")
 """
 
@@ -33,10 +32,9 @@ assert not is_erased("customer:{UID}")
 @pytest.mark.thorough
 def test_staging_and_tests_leave_production_alone(tmp_path):
     with small_project(tmp_path, "sqlite", "django_outbox", "crm") as project:
-        write_examples(project)
+        write_examples_with_the_receiver(project)
         project.write("manage.py", MANAGE)
         project.write("test_settings.py", EXAMPLES["test_settings.py"])
-        project.write("crm/consumers.py", ERASURE_EXAMPLES["consumers.py in the other service"])
         project.run("$ makemigrations crm", "$ migrate", CREATE)
         production = project.env
 

@@ -5,13 +5,22 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.docs.erasure_page import CREATE, EXAMPLES, PAGE, UID, write_examples
+from tests.docs.erasure_page import (
+    CREATE,
+    EXAMPLES,
+    PAGE,
+    UID,
+    write_examples,
+    write_examples_with_the_receiver,
+)
 from tests.support import services
 from tests.support.databases import on_databases, on_postgresql
 from tests.support.small_project import small_project
 
 COMMANDS = [f"$ {line}" for line in re.findall(r"^python manage.py (.+)$", PAGE, re.MULTILINE)]
 READER = """
+from django_outbox.consumers import consumer
+
 @consumer("customer.registered", name="crm.reader")
 def read(message):
     print("the handler got", repr(message.payload["email"]))
@@ -38,8 +47,8 @@ for name in ("acme", "beta"):
 @pytest.mark.slow
 def test_the_examples_run(tmp_path):
     with small_project(tmp_path, "sqlite", "django_outbox", "crm") as project:
-        write_examples(project, 'OUTBOX = {"ERASURE_TOPIC": "privacy.subject_erased"}')
-        project.write("crm/consumers.py", EXAMPLES["consumers.py in the other service"] + READER)
+        write_examples_with_the_receiver(project, ERASURE_TOPIC="privacy.subject_erased")
+        project.write("crm/consumers.py", READER)
         printed = project.run(
             "$ makemigrations crm",
             "$ migrate",
@@ -47,7 +56,7 @@ def test_the_examples_run(tmp_path):
             CREATE,
             f"$ outbox_export customer:{UID}",
             *COMMANDS,
-            "$ outbox_relay --once",
+            "$ outbox_consume --relay --once --consumers crm.reader,privacy.erase",
             "$ outbox_reencrypt",
             "$ outbox_keys status",
             "from django_outbox.models import *; assert ProcessedMessage.objects.count() == 3",
