@@ -97,6 +97,7 @@ class Observer:
         """Return a context manager that keeps the outbox's polling and wake-ups out of traces.
 
         ``publishing()`` and ``consuming()`` may be called inside it, and should still be traced.
+        The built-in observers use a span that is not sampled, so that no sampler has to be patched.
         """
         return nullcontext()
 

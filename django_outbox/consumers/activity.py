@@ -1,6 +1,9 @@
 """Count what a worker's consumers do, for the heartbeat of its process.
 
 The worker's thread only adds to counters in memory. The heartbeat's thread reads them.
+
+No broker reports the age of its oldest message. So a consumer reports the shortest wait of each
+interval, as CoDel (RFC 8289) does, which ignores single requeued messages.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 One background job writes the row for all workers of the process, so a slow handler does not delay the heartbeat and a
 slow database does not delay the handlers. The row is only for monitoring, and a failure to write it is ignored.
+
+A heartbeat keeps no connection of its own, because that would double a consumer's connections.
 """
 
 from __future__ import annotations

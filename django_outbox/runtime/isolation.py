@@ -2,6 +2,9 @@
 
 Loggers, tracers and error trackers keep the current user and trace in context variables.
 Only code that calls a handler directly, as a view does, gets what that handler has set.
+
+The context is copied as a whole, because restoring known variables would miss those of other packages.
+The cost is that a client in a context variable is created again for each attempt.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A row is reused when its interval has left the period, so nothing is ever deleted. A write succeeds
 only if the row still has the version that was read, so no lock is held between two statements.
+
+The history has its own rows, because messages are pruned, a past backlog leaves no trace, and many
+projects have no Prometheus.
 """
 
 from __future__ import annotations

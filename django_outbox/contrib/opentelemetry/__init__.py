@@ -15,6 +15,9 @@ See https://opentelemetry.io/docs/specs/semconv/messaging/messaging-spans/
 
 Attributes never contain payloads, headers, aggregate ids or correlation ids, because these may
 identify a person. For the same reason, only the class of an exception is recorded.
+
+opentelemetry-instrumentation-redis records Celery's own heartbeats, even in an idle worker. To avoid
+those spans, instrument Redis in Celery's signal worker_process_init.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The topic, error and creation time are not indexed. A search by these columns runs a series of
 queries. Each query reads a limited number of rows in index order, and the next query continues from
 the last id. See docs/decisions/admin.md.
+
+A full index would make the search faster, but every enqueue, claim and settle would have to update it.
 """
 
 from __future__ import annotations

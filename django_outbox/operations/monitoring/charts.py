@@ -2,6 +2,8 @@
 
 Only the plotted area is stretched to the available width. The labels are positioned in percent, so
 they keep their size on every screen.
+
+The server draws the charts, because a chart library would need a CDN or a vendored copy.
 """
 
 from __future__ import annotations
