@@ -8,7 +8,7 @@ Any other ending of the handler, such as a refusal, is an *answer*. It ends the 
 nothing. The handler may have failed before its request, and that must not use up the attempts of other messages.
 
 The database transport stores these numbers (deliveries/outages.py). On other transports, each process
-keeps its own. See docs/decisions/deliveries.md.
+keeps its own.
 """
 
 from __future__ import annotations

@@ -60,7 +60,10 @@ class LastAttempt(TextChoices):
     """What a relay must know about the last attempt to publish a message. Usually, there is nothing."""
 
     NOT_COUNTED = "not_counted", _("not counted")
-    """An outage or a postponement has ended it. ``attempts`` includes it, but ``MAX_ATTEMPTS`` does not."""
+    """An outage or a postponement has ended it. ``attempts`` includes it, but ``MAX_ATTEMPTS`` does not.
+
+    The row cannot go back to zero attempts, because only a row with an attempt blocks its aggregate.
+    """
     SUSPECT = "suspect", _("suspect")
     """Its lease has expired, so it is not counted either. The message may have crashed the relay."""
     ALONE = "alone", _("published alone")

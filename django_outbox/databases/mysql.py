@@ -145,6 +145,7 @@ SELECT count(*) FROM (
 HAVING count(*) >= {rows} OR max(blocks)
 )"""
 #: The most rows of one aggregate, and the most aggregates, that such a claim reads.
+#: No index has only an aggregate's pending or dead messages, because it would slow down every write.
 _ROWS_PER_AGGREGATE = 250
 _MOST_AGGREGATES = 10
 _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"

@@ -7,6 +7,8 @@ pipeline mode is slightly slower, bypasses Django's cursors and is not available
 One message of the simple query protocol may contain several statements. Outside a transaction
 block, the server runs them as one transaction and commits it (see "Multiple Statements in a Simple
 Query" in PostgreSQL's manual).
+
+A relay that freezes during its claim therefore holds no lock that would block other relays.
 """
 
 from __future__ import annotations

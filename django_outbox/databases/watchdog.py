@@ -18,6 +18,8 @@ Statements also give way to a fork that waits for them. See docs/decisions/forks
 This costs one query for each new connection, and a short connection every quarter of a lease during
 a slow statement. A pooler gives a session to another client after each transaction, so a session is
 ended only while the handler's transaction lasts.
+
+In a gevent worker, a silent connection of psycopg2 or mysqlclient is not noticed.
 """
 
 from __future__ import annotations

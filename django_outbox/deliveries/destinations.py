@@ -2,6 +2,9 @@
 
 With the database transport, relays read these ``Destination`` rows to decide which deliveries to
 create for a message.
+
+A relay does not use the consumers of its own code, so no consumer misses an event during a deployment
+or after a rollback.
 """
 
 from __future__ import annotations

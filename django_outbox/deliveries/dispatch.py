@@ -26,6 +26,7 @@ from django_outbox.messages.routing import TASK_CONSUMER as TASK_CONSUMER
 from django_outbox.models.paused import PauseWatch
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
+#: A larger claim would keep work from other workers, and delay higher priorities.
 CLAIM_SECONDS: Final = 0.2
 #: The maximum number of deliveries in one claim, unless the consumer takes larger batches.
 MOST_ROWS: Final = 200
@@ -45,7 +46,7 @@ class Pace:
 
     used: float = 0.0
     """The total seconds that the consumer's handler has run. The consumer with the lowest total is
-    next.
+    next. Simple turns would give a slow handler nearly all of the time.
     """
     seconds: float = 0.0
     """The average number of seconds that the handler recently needed for one delivery."""

@@ -7,6 +7,8 @@ without being started. consumers/outages.py has the rules.
 Only the due times of the deliveries change, so surveys and wake-ups need not know
 about outages. The price is that a postponed delivery waits for up to ten minutes if nobody ends the outage,
 for example because ``outage_on`` was removed or the probes were cancelled. A requeue makes it due at once.
+
+The destination is not postponed as a whole, because all Django tasks share one destination.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Run a consumer's ``on_give_up`` function exactly once each time a message becomes a dead letter.
 
 The function is a consumer of its own. It gets a delivery of the same outbox message, in the transaction
-that marks the first delivery as dead. See docs/decisions/deliveries.md.
+that marks the first delivery as dead. Retries, pruning and erasure therefore apply unchanged. A broker
+cannot offer this, because it does not dead-letter a message in a database transaction.
 """
 
 from __future__ import annotations

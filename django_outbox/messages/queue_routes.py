@@ -2,6 +2,9 @@
 
 An event goes to every queue of ``SEND_TO`` that has a matching pattern, but it uses only the first
 matching route. Topics that several queues want therefore need routes of their own.
+
+``SEND_TO`` and ``RECEIVE_FROM`` are two settings, because a worker must never guess whether a queue is
+its own.
 """
 
 from __future__ import annotations

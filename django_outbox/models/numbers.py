@@ -10,7 +10,10 @@ from django_outbox.models.features import DATABASE_FEATURES
 
 
 class SentSeries(models.Model):
-    """The numbering of one tenant's events for one queue. The times are milliseconds since 1970."""
+    """The numbering of one tenant's events for one queue. The times are milliseconds since 1970.
+
+    Each tenant has its own series, because tenants can have their own databases in the receiver.
+    """
 
     id = models.BigAutoField(primary_key=True)
     queue = ExactCharField(max_length=255)
@@ -35,7 +38,10 @@ class SentSeries(models.Model):
 
 
 class SentNumber(models.Model):
-    """The number of one event in one series."""
+    """The number of one event in one series.
+
+    It is not a column of the outbox table, because an event can go to several queues.
+    """
 
     id = models.BigAutoField(primary_key=True)
     series = models.CharField(max_length=12)

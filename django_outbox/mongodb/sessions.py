@@ -118,6 +118,9 @@ def _commit(connection: Any, commit: Callable[[Any], None]) -> None:
     Repeating a commit is safe, because the server applies it only once. If the commit fails, end
     the session and raise the error. The backend would otherwise keep the session, and every later
     ``atomic()`` block in this thread would write without a transaction.
+
+    If the result is still unknown then, the caller gets a ``DatabaseError``, although the changes may
+    have been committed.
     """
     session, deadline = compat.session_of(connection), monotonic() + _COMMIT_SECONDS
     for attempt in range(1, _COMMIT_ATTEMPTS + 1):

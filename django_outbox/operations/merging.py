@@ -3,6 +3,9 @@
 After a merge, the remaining name handles exactly the events that neither name has handled. Neither may run
 meanwhile, but relays and the durable inbox may. Each chunk commits by itself, and the other name is deleted last, so an
 interrupted merge can be repeated.
+
+Waiting deliveries that have an aggregate are put back in order, and their attempts are counted from
+zero.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Decide when a process has reached its limit of messages or memory, and should be replaced."""
+"""Decide when a process has reached its limit of messages or memory, and should be replaced.
+
+The replacement starts while the old process finishes its handlers, so the host needs memory for both.
+"""
 
 from __future__ import annotations
 

@@ -193,6 +193,9 @@ class KafkaBroker(Broker):
         """Check that the Kafka topics to which Debezium writes exist, and return a result for each.
 
         The topics for events must also accept the largest message that can be enqueued.
+
+        If Kafka uses ACLs, this needs Describe and DescribeConfigs on those topics and on the heartbeat
+        topic.
         """
         from django_outbox.brokers.kafka.topology import size_limits
 

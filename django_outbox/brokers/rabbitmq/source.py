@@ -2,6 +2,8 @@
 
 The worker's thread runs the handlers, and the connection's I/O thread sends heartbeats and acks. A
 failed message goes to a wait queue, and so does not block later messages unless its queue is ordered.
+
+While the node of a classic queue is down, a worker that reads that queue also stops reading its others.
 """
 
 from __future__ import annotations

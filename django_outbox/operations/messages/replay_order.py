@@ -1,6 +1,9 @@
 """Keep a replay in order with the later events of its aggregates, and skip what those have passed.
 
 An event is later if its row in the outbox has a higher id. That is also the order in which a replay sends.
+
+If the relay is behind, the replay creates the deliveries of a long aggregate itself. Otherwise, each
+batch would have to read the aggregate's pending events to keep their order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Read a broker's message as an event that the durable inbox can store."""
+"""Read a broker's message as an event that the durable inbox can store.
+
+Rows that release 0.10.0 has stored for a CloudEvent without its content type have the header
+``outbox-unlabelled``, which nothing reads.
+"""
 
 from __future__ import annotations
 
