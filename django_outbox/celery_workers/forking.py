@@ -1,4 +1,9 @@
-"""Let a worker's pool fork only while none of this package's background jobs is running."""
+"""Let a worker's pool fork only while none of this package's background jobs is running.
+
+While a job is running, the worker returns to Celery's event loop and tries again. Ordinary jobs do not
+start meanwhile, so the fork cannot starve. databases/watchdog.py ends their slow statements, but
+SQLite, MongoDB and key providers have only their own timeouts.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A pool process gets the same signal at a shutdown, at a hard time limit, and from a tool that watches its
 memory. If the others did not count, the message would be repeated forever. So the worker's main process
 tells its children when it is being stopped.
+
+The cost is that a handler which always causes a cold shutdown of its whole worker is repeated until
+somebody discards its event.
 """
 
 from __future__ import annotations

@@ -95,6 +95,7 @@ def task_options[T](
         returns a name, or None for no lock. That function gets only the arguments of ``enqueue()``, so
         repeat any default that it needs. A lock needs the database transport. A task with ``run_after``
         joins the line for its lock when it is due. A requeued task goes first after the current holder.
+        A task's ``on_commit`` callbacks run without the lock.
     :param expires: How long the task may wait once it is due, in seconds or as a ``timedelta``. If it
         has not started by then, it is not run. Use ``with_expiry()`` for a single call.
     :returns: A decorator that returns the same function.

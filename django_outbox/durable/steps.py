@@ -5,6 +5,8 @@ revoke, and each step hands it on to the next.
 
 A revoke searches for the calls that list the step, even if the step has already finished. Following the
 step's ``causation_id`` would miss the new rows of a replayed chain, and the other calls in a chord's header.
+
+A table of revoked ids would cost a query for each step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Say how a durable call depends on its caller's transaction, and warn if that may be a surprise."""
+"""Say how a durable call depends on its caller's transaction, and warn if that may be a surprise.
+
+One rollback is not reported. If the caller catches the error of a query without an inner ``atomic()``
+block, PostgreSQL can roll back while Django reports a commit.
+"""
 
 from __future__ import annotations
 

@@ -75,6 +75,8 @@ def schedule(
     ``task`` or ``event``, and either ``cron`` or ``every``. The system check ``E170`` reports
     invalid arguments.
 
+    Neither ``PUBLISH_ON_COMMIT`` nor a test's ``outbox.drain()`` runs schedules.
+
     :param name: Identifies the schedule in the database and the admin. It has up to 100 letters,
         digits, dots, hyphens and underscores. Another name makes it a new schedule.
     :param task: A Django task. Use ``task.using(…)`` to choose its queue or priority.

@@ -2,6 +2,9 @@
 
 Celery would give it a copy of the app, which has the settings but nothing else that the app's module has
 set up. So the process imports the app instead. This module can be imported before Django has its settings.
+
+The process is not set up in Celery's signal ``worker_process_init``. Celery would only log an error
+there, and then run tasks without their guarantees.
 """
 
 from __future__ import annotations

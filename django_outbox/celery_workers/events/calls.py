@@ -2,6 +2,9 @@
 
 The worker's main process stores them in the order of their arrival, and acknowledges them after the commit. They never
 reach the pool, so the task's hooks, limits and result backend apply only to its deliveries.
+
+If the task stored its own message, the pool's processes would race each other, and a burst could not
+share a transaction. The cost is that Celery's signals and Flower do not see the call.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 So they wait for no queue, need no relay, and keep their place among the ``on_commit`` callbacks. If the
 process or the broker fails, the rows stay pending, and any relay sends them.
+
+The rows become due only after a lease, so that no relay sends them first. Leaving them to a relay would
+strand them in a service that has none.
 """
 
 from __future__ import annotations

@@ -82,6 +82,9 @@ def cancel_task(task_id: str) -> Cancellation:
 
     The cancellation commits or rolls back with the current transaction.
 
+    On PostgreSQL, cancelling a call that is not durable reads through all pending messages. If you have
+    very many, give the call a key and use ``cancel(key=…)``.
+
     :param task_id: The ``id`` of the task's ``AsyncResult``.
     :returns: ``Cancellation.CANCELLED``, ``TOO_LATE`` if a relay has already attempted to send the
         message or the durable task has started, or ``NOT_FOUND`` if the outbox has no message for this task.

@@ -2,6 +2,9 @@
 
 Celery would report a revoke, an expiry or a lost process at once. Here the keeper first claims the call,
 so a duplicate changes no result. It stores the end only after Celery's report, so a crash cannot lose that.
+
+The cost is that the end waits for Celery's main loop, which does not run while the broker is down. An
+unfinished report counts as an attempt, so that an error callback cannot kill workers forever.
 """
 
 from __future__ import annotations

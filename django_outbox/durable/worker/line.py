@@ -1,13 +1,15 @@
 """The line in which a worker's messages wait for its pool.
 
 Celery's pools have queues of their own, in which nothing can keep its place or go ahead. So a request
-stays here until the pool has a free slot. There are three rules:
+stays here until the pool has a free slot. There are four rules:
 
 1. Messages start in the order of their arrival. One that is not ready blocks those behind it.
 2. A ticket (see tickets.py) may go ahead of the messages of its own queue whose priority is not higher.
    When its turn comes, it borrows the slot, and is then exchanged for a call or leaves.
 3. If rule 2 has kept the other messages from starting for a ``SLICE``, they go first for just as long.
 4. No ticket goes ahead of a message that has waited here for ``LONGEST_DELAY``.
+
+A call whose claim has failed waits here too, and not in the pool, where its time limits would run.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 These calls have waited for their order, a limit, a pause or a long countdown, or they were requeued, or
 their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim resets it to NULL.
+
+A partial index lists them, because a sweep of the backlog would find them later as the backlog grows.
 """
 
 from __future__ import annotations

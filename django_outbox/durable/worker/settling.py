@@ -1,4 +1,8 @@
-"""Store the outcome of a run, in one transaction with everything that follows from it."""
+"""Store the outcome of a run, in one transaction with everything that follows from it.
+
+A retry keeps the call's row. With a new row, the call would lose its place in the order, and could have
+several dead letters.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,12 @@ worker takes the call from its row instead, under these rules:
    the prefetched messages. A worker that does not prefetch asks the broker.
 4. A call waits for its queue once. It has done so when a message that was sent after it has started.
    It waits again if the other rules, or those of the line, leave no other way.
+
+These calls wait in their rows, because thousands of envelopes would fill the workers. No worker owns
+them, so nothing has to be taken over after a crash.
+
+Rule 3 cannot see the priorities in a quorum queue. Rule 4 compares the clocks of two hosts, but an
+error only makes a call start early or queue again.
 """
 
 from __future__ import annotations

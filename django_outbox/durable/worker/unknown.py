@@ -3,6 +3,9 @@
 If the heartbeats show such a worker in the call's queue, the call is offered again in a moment. Otherwise
 the task is *held* in that queue: its calls are postponed, and get no envelopes. A hold is like a lease.
 The keepers that know of it renew it, and end it when a worker with the task appears. Without them, it runs out.
+
+If only some workers of a queue have a task, each call can cost several messages, and calls without an
+order header can change their order.
 """
 
 from __future__ import annotations
