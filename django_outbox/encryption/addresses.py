@@ -7,6 +7,8 @@ entries of a copy.
 
 Every project stores its address after ``migrate``, even without persons' keys, because its backups may be
 restored after it has begun to erase persons.
+
+An id in the database could not serve as the label, because a copy would have the same id.
 """
 
 from __future__ import annotations

@@ -153,7 +153,8 @@ class SubjectErased(EncryptionError):
     """Data was to be stored for an erased person, or an erased value was used. Nothing was written.
 
     If a handler or task raises this error, its message becomes a dead letter. To store data for a
-    person who has come back, call ``begin_anew()`` first.
+    person who has come back, call ``begin_anew()`` first. If you catch the error, do so outside of a
+    ``transaction.atomic()`` block around the write.
     """
 
 

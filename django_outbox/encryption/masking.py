@@ -6,6 +6,10 @@ real value, so the module ``guards.overwrites`` prevents that text from being sa
 
 Inside ``stored_values()``, encrypted fields return and accept ciphertext. Dumps therefore contain
 no plaintext and can be created without a key.
+
+django-simple-history copies the stored ciphertext of an ``Undecryptable``, and lookups find that copy
+only after the next key rotation. django-reversion records the mask, and refuses to revert to that
+version.
 """
 
 from __future__ import annotations

@@ -58,6 +58,9 @@ def search_encrypted[Rows: "QuerySet[Any, Any]"](
     hiragana and katakana. ``Annemarie`` does not find ``Anne Marie``, and ``+49 30`` does not find
     ``030``. The text is never logged or sent to the database.
 
+    It does not transliterate ``Петр`` to ``Petr``. Punctuation counts in a word with ``@``, and in date
+    and decimal fields.
+
     :param queryset: The rows to search. Apply your other filters first.
     :param fields: The names of encrypted fields, also across relations, such as ``customer__name``.
     :param text: The words, or parts of words, to find, separated by spaces or commas. Double quotes

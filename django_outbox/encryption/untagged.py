@@ -3,6 +3,8 @@
 Values lack the tag after the index was added or changed, until ``migrate`` or ``outbox_reencrypt``
 has reached them. The index's column is then NULL, or holds a placeholder if the index has a name. A
 lookup decrypts such values, or is refused if there are too many.
+
+A stored flag that says that an index is complete would be wrong as soon as old code wrote a row.
 """
 
 from __future__ import annotations

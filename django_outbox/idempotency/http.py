@@ -133,6 +133,10 @@ def idempotent_request(view: Any = None, /, **options: Any) -> Any:
     stores the response. It replaces the one that ``ATOMIC_REQUESTS`` would open on the same database.
     REST framework's and django-ninja's checks run in it too, but their work is kept if the view fails.
 
+    With a key, the response is rendered at once, so later changes to ``response.data`` have no effect.
+    If the decorator is inside REST framework's view, a retry that the permissions or throttles refuse
+    does not get the stored response.
+
     :param view: The view, if the decorator is used without parentheses.
     :param options: Any of ``required``, ``methods``, ``expires``, ``lease``, ``max_body``,
         ``max_request_body``, ``store_body``, ``keep_headers``, ``scope`` and ``using``. See

@@ -3,6 +3,10 @@
 A key is reserved by a lock that nobody waits for, and that ends with the transaction or its process.
 The response exists only if the view's changes were committed. Should two requests pass the lock, for
 example because one reads an old snapshot, the table's unique index rolls the second one back.
+
+A committed row cannot be the reservation, because the owner is known only after the authentication,
+whose transaction continues in the view. On MySQL, an uncommitted row could block other keys. The cost
+is that a view that hangs keeps its key until its connection ends.
 """
 
 from __future__ import annotations

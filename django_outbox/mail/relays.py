@@ -3,6 +3,8 @@
 A mail server can take minutes for one mail. Each *mailer*, which is a configured mail backend,
 therefore has its own relay with its own batches and circuit breaker. In ``run()``, each of these
 relays also has its own thread and database connection.
+
+Mail does not use deliveries, because those would need a second process.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ is compared with one from before it, so that the run is not blamed for older dam
 If the run fails at its end, only a single migration that runs in a transaction is rolled back, and
 any others stay applied. Values that were already unreadable, forbidden plaintext, and a blind index
 that has lost rows or a constraint cause only a warning.
+
+There are too many ways to rename or copy a column to guard each operation, so a sample is decrypted
+instead.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A person's key is found by a hash that includes the tenant's name. When a tenant is retired, its keys
 move to a name that no tenant has, such as ``acme (retired 20300131T120000.000000Z)``. A new tenant
 ``acme`` then finds none of them. Stored values stay readable, because they refer to a key's id.
+
+The keys are not destroyed at once, because the deletion may be a mistake.
 """
 
 from __future__ import annotations

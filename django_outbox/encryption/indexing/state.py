@@ -20,7 +20,8 @@ from django_outbox.encryption.indexing import stored_tags
 from django_outbox.encryption.indexing.records import Record, TableRecords, definitions_of
 from django_outbox.foundation.orm.tenancy import detected
 
-#: Seconds for which a process uses a record before it reads it again.
+#: Seconds for which a process uses a record before it reads it again. ``migrate`` waits that long
+#: after a change, so a minute, as for fingerprints, would be too long for a developer.
 REMEMBERED_FOR = 10.0
 #: Seconds for which a process trusts a finding of its survey.
 SURVEYED_FOR = 60.0

@@ -3,6 +3,8 @@
 A wrapped entry is ``kid:state:kms.<name of the KMS key>.<ciphertext>``, with both parts in
 base64url. The KMS encrypts the keyring's name and the key's id together with the key, so an entry
 works only under its own id in its own keyring.
+
+The KMS's own authenticated data cannot do that job, because Azure's RSA-OAEP has none.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Build the body of a request from a message, without the personal fields that the endpoint may not see."""
+"""Build the body of a request from a message, without the personal fields that the endpoint may not see.
+
+The message's headers, aggregate, correlation id and trace context are never sent to an endpoint.
+"""
 
 from __future__ import annotations
 

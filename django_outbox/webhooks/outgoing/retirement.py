@@ -6,6 +6,9 @@ moves ``retired_at`` forward in that transaction, so nothing is left to do after
 
 The owner may have no endpoint to retire, so its deletion is also recorded as an ``OwnerDeletion``, whose
 time moves forward in the same way.
+
+Deleting the endpoints would lose the owner's last events. Withholding every event that is older than
+its endpoint would be simpler, but a new endpoint would then miss delayed events.
 """
 
 from __future__ import annotations
