@@ -110,13 +110,13 @@ _WITH_DATABASE: Final = (
 )
 _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
     "checks.deliveries.check_stored_consumers",
-    "checks.databases.check_operation",
+    "checks.databases.check_autovacuum",
 )
 #: The checks that look at one outbox, and are repeated for each of ``OUTBOX["DATABASES"]``.
 _OF_ONE: Final = (
     "checks.databases.check_database",
     "checks.databases.check_server",
-    "checks.databases.check_operation",
+    "checks.databases.check_autovacuum",
     "checks.deliveries.check_routes",
     "checks.deliveries.check_stored_consumers",
     "checks.received_options.check_received_topics",

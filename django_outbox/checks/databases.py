@@ -1,18 +1,16 @@
-"""System checks of the outbox's database and of the state of a deployed outbox."""
+"""System checks of the outbox's database and of its server."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -29,13 +27,9 @@ from django_outbox.databases import (
 )
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.transactions import AUTOCOMMIT_IS_OFF
-from django_outbox.foundation.logs.times import in_words
 from django_outbox.foundation.orm.tables import database_identity
 from django_outbox.foundation.orm.tenancy import detected
-from django_outbox.models import OutboxMessage, RelayProcess
-
-if TYPE_CHECKING:
-    from django_outbox.operations.diagnoses import Diagnosis
+from django_outbox.models import OutboxMessage
 
 # Checks that the outbox's database exists, is supported and also holds the project's models. They
 # open a connection only if ``check --database`` names the alias.
@@ -312,40 +306,6 @@ def unfit_server(problem: str, hint: str) -> checks.Warning:
     return checks.Warning(problem, hint=hint, id="django_outbox.W014")
 
 
-# Checks of the state of a deployed outbox. They run with ``--deploy --database ALIAS``.
-
-
-def check_operation(
-    *, databases: Sequence[str] | None = None, **kwargs: Any
-) -> Iterator[CheckMessage]:
-    """Check that a relay is running, no message is overdue and PostgreSQL can vacuum the outbox.
-
-    This check runs only with ``--deploy`` and ``--database``. It reports nothing if the tables do
-    not exist yet.
-    """
-    alias = outbox_alias()
-    if alias not in (databases or ()):
-        return
-    from django_outbox.operations.diagnoses import diagnose
-    from django_outbox.operations.monitoring.stats import collect_stats
-
-    try:
-        if RelayProcess._meta.db_table in connections[alias].introspection.table_names():
-            stats = collect_stats(database=alias, with_calls=False)
-            found = {each.code: each for each in diagnose(stats)}
-            # A relay that Celery beat starts is not running most of the time.
-            since = stats.taken_at - outbox_settings().alert_age
-            is_seen = any(relay.seen_at > since for relay in stats.relays)
-            if "no_relay" in found and outbox_settings().routes.are_relayed and not is_seen:
-                yield as_warning(alias, found["no_relay"], id="django_outbox.W020")
-            if "too_old" in found:
-                yield as_warning(alias, found["too_old"], id="django_outbox.W021")
-            if connections[alias].vendor == "postgresql":
-                yield from _vacuum(alias)
-    except DatabaseError as error:
-        yield not_readable(alias, type(error.__cause__ or error).__name__)
-
-
 # Every published message leaves two old row versions, which slow down claims until they are
 # vacuumed.
 
@@ -365,9 +325,13 @@ SELECT current_setting('autovacuum') = 'off' OR current_setting('track_counts') 
 """
 
 
-def _vacuum(alias: str) -> Iterator[CheckMessage]:
-    from django_outbox.databases.vacuum import vacuum_holders
-
+def check_autovacuum(
+    *, databases: Sequence[str] | None = None, **kwargs: Any
+) -> Iterator[CheckMessage]:
+    """Check that PostgreSQL vacuums the outbox. This runs only with ``--deploy`` and ``--database``."""
+    alias = outbox_alias()
+    if alias not in (databases or ()) or connections[alias].vendor != "postgresql":
+        return
     table = connections[alias].ops.quote_name(OutboxMessage._meta.db_table)
     with connections[alias].cursor() as cursor:
         cursor.execute(_PARAMETERS, [table, table])
@@ -377,23 +341,12 @@ def _vacuum(alias: str) -> Iterator[CheckMessage]:
         cursor.execute(_AUTOVACUUM_IS_OFF)
         if cursor.fetchone()[0]:
             yield no_autovacuum(alias)
-    for each in vacuum_holders(alias, outbox_settings().alert_age):
-        if each.kind == "session" and each.age and not each.other_database:
-            yield vacuum_blocked(int(each.name), each.age, each.application, each.is_active)
 
 
 def _is_rarely_vacuumed(options: list[str]) -> bool:
     given = dict(option.partition("=")[::2] for option in options)
     is_off = given.get("autovacuum_enabled", "on").lower() in ("off", "false", "no", "0")
     return is_off or _NEEDED not in given
-
-
-def as_warning(alias: str, diagnosis: Diagnosis, *, id: str) -> checks.Warning:  # noqa: A002 - as in CheckMessage
-    return checks.Warning(
-        f"In the database {alias!r}: {diagnosis.summary} {diagnosis.details}".rstrip(),
-        hint=f"{diagnosis.advice} Run manage.py outbox_stats to see what is waiting.".lstrip(),
-        id=id,
-    )
 
 
 def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
@@ -407,42 +360,9 @@ def rarely_vacuumed(tables: Sequence[str]) -> checks.Warning:
     )
 
 
-def vacuum_blocked(pid: int, age: timedelta, application: str, is_active: bool) -> checks.Warning:
-    named = f" ({application})" if application else ""
-    if is_active:
-        problem = f"is running a query in a transaction that began {in_words(age)} ago"
-        hint = (
-            f"To see the query, run SELECT query FROM pg_stat_activity WHERE pid = {pid}. To "
-            f"cancel it, run SELECT pg_cancel_backend({pid}). Set statement_timeout, or run long "
-            "reports on a replica."
-        )
-    else:
-        problem = f"has been idle in a transaction for {in_words(age)}"
-        hint = (
-            "Find out what left the transaction open. If it is a running task, wait for it. To end "
-            "the session, run SELECT "
-            f"pg_terminate_backend({pid}). To end such sessions automatically, set "
-            "idle_in_transaction_session_timeout."
-        )
-    return checks.Warning(
-        f"The session {pid}{named} {problem}. This prevents vacuuming and slows down the relay.",
-        hint=hint,
-        id="django_outbox.W023",
-    )
-
-
 def no_autovacuum(alias: str) -> checks.Warning:
     return checks.Warning(
         f"The server of the database {alias!r} has autovacuum switched off.",
         hint="Switch autovacuum and track_counts on, or vacuum the outbox every few minutes.",
         id="django_outbox.W027",
-    )
-
-
-def not_readable(alias: str, error: str) -> checks.Warning:
-    return checks.Warning(
-        f"The outbox in the database {alias!r} cannot be read ({error}), so its state was "
-        "not checked.",
-        hint="Run the check in the service's environment, with the service's database user.",
-        id="django_outbox.W028",
     )

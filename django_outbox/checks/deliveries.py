@@ -15,10 +15,8 @@ from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer, all_consumers, registry_problems
 from django_outbox.databases import outbox_alias, supports_deliveries
 from django_outbox.deliveries.destinations import (
-    has_deliveries,
     is_only_on_database,
     routed_consumers,
-    unstored_patterns,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.foundation.startup.test_runs import is_running_tests
@@ -137,9 +135,7 @@ def _bypasses_deliveries(consumer: Consumer, pattern: str) -> bool:
 def check_stored_consumers(
     *, databases: Sequence[str] | None = None, **kwargs: Any
 ) -> Iterator[CheckMessage]:
-    """Warn if the consumers and patterns stored in the database differ from those declared in the
-    code.
-    """
+    """Warn about stored consumers and patterns that the code no longer declares."""
     alias = outbox_alias()
     if alias not in (databases or ()) or registry_problems():
         return
@@ -151,8 +147,6 @@ def check_stored_consumers(
             is_abandoned = not each.is_in_use and (is_consumer or each.deliveries.open().exists())
             if is_abandoned or each.undeclared_patterns:
                 yield not_in_the_code(each)
-        for name, patterns in unstored_patterns(alias).items() if has_deliveries(alias) else ():
-            yield not_stored(name, patterns)
 
 
 def not_in_the_code(stored: Stored) -> checks.Warning:
@@ -173,15 +167,6 @@ def not_in_the_code(stored: Stored) -> checks.Warning:
         what,
         hint=f"{first}Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
         id="django_outbox.W116",
-    )
-
-
-def not_stored(name: str, patterns: Sequence[str]) -> checks.Warning:
-    return checks.Warning(
-        f"The consumer {name!r} gets no deliveries for {', '.join(patterns)}, because that is not"
-        " stored in the database yet.",
-        hint="Run manage.py migrate, or manage.py outbox_consumers --store.",
-        id="django_outbox.W118",
     )
 
 

@@ -61,6 +61,6 @@ def test_stored_consumers_are_compared_with_the_code(database, outbox_settings):
     with deployed(consumer("ledger")):
         assert ids(deliveries.check_stored_consumers) == []
         register_declared(consumer("new"))
-        assert ids(deliveries.check_stored_consumers) == ["django_outbox.W118"]
+        assert ids(deliveries.check_stored_consumers) == []
         store_consumers([consumer("new"), consumer("gone"), consumer("ledger", "invoice.*")])
         assert ids(deliveries.check_stored_consumers) == ["django_outbox.W116"] * 2

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from datetime import timedelta
-
 import pytest
-from django.db import OperationalError, connections, transaction
+from django.db import connections, transaction
 from django.test.utils import CaptureQueriesContext
-from django.utils import timezone
 
 from django_outbox import enqueue
-from django_outbox.checks.databases import check_operation
+from django_outbox.checks.databases import check_autovacuum
 from django_outbox.checks.settings import check_source_is_set
 from django_outbox.event_types import event_type
-from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
+from django_outbox.models import OutboxMessage, RelayProcess
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.stats import collect_stats
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.registries import forget_event_type
 from tests.support.services import session_name
-from tests.support.threads import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -149,32 +145,14 @@ def test_personal_members_without_a_keyring_are_an_error(personal, settings, onl
 
 
 @on_every_database
-def test_an_outbox_that_works_is_reported_for_nothing(database, only):
+def test_only_the_status_reports_that_no_relay_runs(database, run_checks):
+    with transaction.atomic():
+        enqueue("invoice.issued", {})
+    before = run_checks(**RUNNING)
+    assert "no_relay" in {each.code for each in diagnose(collect_stats())}
     RelayProcess.objects.create(name="host:1")
-    with transaction.atomic():
-        enqueue("invoice.issued", {})
-    assert not only("W020", "W021", "W022", "W023", "W028", **RUNNING)
-
-
-def test_a_relay_that_was_never_seen_or_long_ago_is_reported(database, only):
-    (message,) = only("W020", **RUNNING)
-    assert message.id == "django_outbox.W020"
-    RelayProcess.objects.create(name="host:1", seen_at=timezone.now() - timedelta(hours=1))
-    (message,) = only("W020", **RUNNING)
-    assert "host:1" in message.msg
-    RelayProcess.objects.create(name="host:2", stopped_at=timezone.now())
-    assert not only("W020", **RUNNING)
-
-
-@on_every_database
-def test_a_message_that_waits_for_longer_than_the_alert_age_is_reported(database, only):
-    with transaction.atomic():
-        enqueue("invoice.issued", {})
-    OutboxMessage.objects.update(available_at=timezone.now() - timedelta(hours=7))
-    (message,) = only("W021", **RUNNING)
-    assert message.id == "django_outbox.W021"
-    assert "due for 7 h" in message.msg
-    assert "5 min" in message.msg
+    assert run_checks(**RUNNING) == before
+    assert "django_outbox.W022" not in {each.id for each in before}
 
 
 @on_postgresql
@@ -212,79 +190,23 @@ def test_a_server_that_vacuums_nothing_is_reported(database, only):
 
 
 @on_postgresql
-def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, outbox_settings):
-    outbox_settings(ALERT_AGE=0.001)
-    idle = connections["postgresql"]
-    with transaction.atomic(using="postgresql"):
-        idle.cursor().execute("SET application_name = 'a forgotten shell'")
-        idle.cursor().execute("SELECT txid_current()")
-        pid = idle.connection.info.backend_pid
-        (message,) = only("W023", **RUNNING)
-    assert message.id == "django_outbox.W023"
-    assert f"The session {pid} (a forgotten shell) has been idle" in message.msg
-    idle.close()
-    assert not only("W023", **RUNNING)
-
-
-@on_postgresql
-def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
-    database, only, outbox_settings
-):
-    outbox_settings(ALERT_AGE=0.001)
-    pids = []
-
-    def report() -> None:
-        with (
-            closing(connections["default"]) as own,
-            own.cursor() as cursor,
-            suppress(OperationalError),
-        ):
-            pids.append(own.connection.info.backend_pid)
-            cursor.execute("SELECT pg_sleep(60), 'Jane Doe'")
-
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(report)
-        try:
-            wait_until(lambda: pids and only("W023", **RUNNING), "the query is reported")
-            (message,) = only("W023", **RUNNING)
-        finally:
-            connections["default"].cursor().execute("SELECT pg_cancel_backend(%s)", pids)
-    assert f"pg_cancel_backend({pids[0]})" in message.hint
-    assert "Jane" not in f"{message.msg} {message.hint}"
-
-
-@on_postgresql
-def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbox_settings):
-    outbox_settings(ALERT_AGE=0.001)
-    with transaction.atomic(using="postgresql"):
-        connections["postgresql"].cursor().execute("SELECT 1")
-        assert not only("W023", **RUNNING)
-    connections["postgresql"].close()
-
-
-@on_postgresql
-def test_tables_that_may_not_be_read_are_said_so_and_no_error(database, only):
+def test_a_user_who_may_not_read_the_tables_can_run_the_checks(database, only):
     connection = connections["default"]
     role = session_name("reads_nothing")
     try:
         with connection.cursor() as cursor:
             cursor.execute(f"CREATE ROLE {role}")
             cursor.execute(f"SET ROLE {role}")
-        (message,) = only("W028", **RUNNING)
+        assert not only("W022", **RUNNING)
     finally:
         with connection.cursor() as cursor:
             cursor.execute("RESET ROLE")
             cursor.execute(f"DROP ROLE {role}")
-    assert message.id == "django_outbox.W028"
 
 
-def test_nothing_is_asked_of_a_database_that_is_not_named(database, only):
-    assert not only("W020", deploy=True)
-    assert not only("W020", databases=["default"])
-    assert not only("W020", deploy=True, databases=["sqlite"])
-
-
-def test_calls_are_not_read_since_they_may_be_in_a_database_that_is_not_named(database):
+@on_postgresql
+@pytest.mark.parametrize("databases", [None, ["sqlite"]])
+def test_nothing_is_asked_of_a_database_that_is_not_named(database, databases):
     with CaptureQueriesContext(connections["default"]) as queries:
-        assert "django_outbox.W020" in {each.id for each in check_operation(**RUNNING)}
-    assert not [each for each in queries if ExternalCall._meta.db_table in each["sql"]]
+        assert not list(check_autovacuum(databases=databases))
+    assert not queries

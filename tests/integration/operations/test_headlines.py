@@ -5,7 +5,6 @@ from dataclasses import asdict
 
 import pytest
 
-from django_outbox.checks.databases import check_operation
 from django_outbox.consumers.activity import RELAY_READER, ActivityReport
 from django_outbox.models import BEAT_RELAY, ConsumerProcess, OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import diagnose, headline
@@ -47,8 +46,7 @@ def test_all_front_ends_say_why_the_relay_task_does_not_run(busy, cause):
     if busy is not None:
         worker(**busy)
         deliver(number=busy.get("running", 0), **running(3))
-    [check] = [it for it in check_operation(databases=["default"]) if it.id.endswith("W020")]
-    for text in (sentence(), health(whole_flow=False)["no_relay"], check.msg):
+    for text in (sentence(), health(whole_flow=False)["no_relay"]):
         assert cause in text
 
 
