@@ -1,6 +1,6 @@
 """System checks that need no database connection.
 
-They cover the settings, publishers, event types, consumers, encryption and deployment.
+They cover the settings, publishers, consumers, encryption and deployment.
 """
 
 from __future__ import annotations
@@ -18,16 +18,14 @@ from django.core import checks
 from django.core.checks import CheckMessage, Error
 
 from django_outbox.conf import (
-    LOCAL_PUBLISHER,
     TASK_BACKEND,
     outbox_settings,
     settings_problems,
     task_backends,
 )
 from django_outbox.consumers.options import takes_arguments
-from django_outbox.consumers.registry import all_consumers, registry_problems
+from django_outbox.consumers.registry import registry_problems
 from django_outbox.databases import supports_deliveries
-from django_outbox.deliveries.destinations import delivering_publishers
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
@@ -117,10 +115,8 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Report that there is no route for events, or that an earlier route matches all topics of a later one."""
+    """Report each route whose topics an earlier route matches first."""
     routes = outbox_settings().routes.of_kind(*EVENT_KINDS).routes
-    if not routes:
-        yield no_routes()
     for position, route in enumerate(routes):
         hiding = (each for each in routes[:position] if covers([each.pattern], route.pattern))
         if earlier := next(hiding, None):
@@ -208,14 +204,6 @@ def unusable_archive(problem: str) -> Error:
     )
 
 
-def no_routes() -> checks.Warning:
-    return checks.Warning(
-        "OUTBOX['ROUTES'] is empty, so enqueue() rejects every event.",
-        hint='Leave ROUTES out to send everything to the default publisher, or add ("#", {}).',
-        id="django_outbox.W001",
-    )
-
-
 def unreachable_route(pattern: str, earlier: str) -> checks.Warning:
     return checks.Warning(
         f"The route {pattern!r} in OUTBOX['ROUTES'] is never used, because the earlier route "
@@ -234,40 +222,12 @@ def options_of_route_unused(pattern: str, earlier: str) -> Error:
     )
 
 
-# Checks of consumers and event types, and of the routes for their topics.
+# Checks of consumers, and of the queues for their topics.
 
 
 def check_consumers(**kwargs: Any) -> list[CheckMessage]:
     """Check that the registered consumers have unique names and use existing databases."""
     return [wrong_consumer(problem, hint) for problem, hint in registry_problems()]
-
-
-def check_topics(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the topic of a registered event type has no route.
-
-    If events go directly to this project's consumers, without a broker, also warn if a topic that
-    one of them handles has no route. Consumers' patterns with wildcards are not checked.
-    """
-    settings = outbox_settings()
-    # If there is a broker, other services may publish the topics that this project consumes.
-    others = {r.publisher for r in settings.routes.routes if r.kind not in EVENT_KINDS}
-    others.update(delivering_publishers(settings))
-    is_local = not settings.celery.receives_from_others and all(
-        config.backend == LOCAL_PUBLISHER
-        for alias, config in settings.publishers.items()
-        if alias not in others
-    )
-    for consumer in all_consumers() if is_local and not registry_problems() else ():
-        for pattern in consumer.patterns:
-            is_topic = not {"*", "#"} & {*pattern}
-            if is_topic and settings.routes.route_for(pattern) is None:
-                yield unreachable_consumer(consumer.name, pattern)
-    for topic in sorted({event_type.topic for event_type in all_event_types()}):
-        if settings.routes.route_for(topic) is None:
-            from django_outbox.operations.receivers import is_received
-
-            if not is_received(topic):
-                yield topic_without_route(topic)
 
 
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -295,25 +255,6 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def wrong_consumer(problem: str, hint: str) -> Error:
     return Error(problem, hint=hint or None, id="django_outbox.E005")
-
-
-def unreachable_consumer(name: str, topic: str) -> checks.Warning:
-    return checks.Warning(
-        f"The consumer {name!r} handles {topic!r}, but no route in OUTBOX['ROUTES'] matches "
-        "that topic.",
-        hint="Add a route for the topic. All publishers are local, so no other service can send "
-        "it.",
-        id="django_outbox.W004",
-    )
-
-
-def topic_without_route(topic: str) -> checks.Warning:
-    return checks.Warning(
-        f"The event type {topic!r} is registered, but no route in OUTBOX['ROUTES'] matches "
-        "it, so enqueue() rejects it.",
-        hint="Add a route. If the project only consumes the topic, silence this warning.",
-        id="django_outbox.W005",
-    )
 
 
 def queue_without_consumer(problem: str, hint: str) -> checks.Warning:

@@ -76,7 +76,7 @@ _IGNORED: Final = {
 
 
 def check_config(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Report Kafka client properties in ``CONFIG`` that are unsafe, ignored or invalid."""
+    """Report Kafka client properties in ``CONFIG`` that are unsafe or ignored."""
     timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
     for alias, options in _kafka_publishers():
         for written, name, value in properties(options.config):
@@ -85,13 +85,6 @@ def check_config(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield weakened_guarantee(place, consequence)
             elif name in _IGNORED and not _agrees(name, str(value).strip().lower()):
                 yield ignored_property(place, _IGNORED[name])
-        try:
-            from django_outbox.brokers.kafka.client import config_problem
-        except ImportError:
-            continue  # check_publishers reports the missing library
-        refused = config_problem(options, timeout)
-        if refused and not config_problem(options):  # check_publishers reports that one
-            yield unusable_for_consumers(alias, refused)
 
 
 def _kafka_publishers() -> Iterator[tuple[str, KafkaOptions]]:
@@ -139,13 +132,4 @@ def ignored_property(place: str, reason: str) -> checks.Error:
         f"{place}, which has no effect, because {reason}.",
         hint="Remove the property.",
         id="django_outbox.E076",
-    )
-
-
-def unusable_for_consumers(alias: str, refused: str) -> checks.Warning:
-    return checks.Warning(
-        f"{where(alias)}['CONFIG'] is refused by Kafka's consumer: {refused}.",
-        hint="Remove or correct the property. Until then, publishing works, but outbox_consume and"
-        " outbox_dead_letters do not start.",
-        id="django_outbox.W077",
     )

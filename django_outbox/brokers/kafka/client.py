@@ -189,16 +189,10 @@ def error_name(error: KafkaException) -> str:
     return carried.name() if isinstance(carried, KafkaError) else type(error).__name__
 
 
-def config_problem(options: KafkaOptions, consumer_timeout: float | None = None) -> str | None:
-    """Return why the Kafka client refuses its configuration, or None if it is valid.
-
-    With ``consumer_timeout``, a consumer is checked instead of a producer. No connection is opened.
-    """
+def config_problem(options: KafkaOptions) -> str | None:
+    """Return why Kafka's producer refuses its configuration, or None. No connection is opened."""
     try:
-        if consumer_timeout is None:
-            Producer(options.producer_config() | _OFFLINE)
-        else:
-            Consumer(options.consumer_config("check", consumer_timeout) | _OFFLINE).close()
+        Producer(options.producer_config() | _OFFLINE)
     except (KafkaException, TypeError, ValueError) as error:
         return _refusal(error, options)
     return None

@@ -82,19 +82,6 @@ def test_a_pattern_behind_an_earlier_one(project, found, tasks, is_hidden):
     assert set(found(deploy=False)) == ({"django_outbox.E191"} if is_hidden else set())
 
 
-def test_a_misspelt_name_gets_a_guess(project, found):
-    project({"#": "ledger.boook"}, own=["ledger.book"], task_default_queue="ledger")
-    assert "Did you mean 'ledger.book'?" in found()["django_outbox.W192"].hint
-
-
-def test_a_task_that_the_queues_workers_lack(project, found):
-    app = project({"#": "ledger.book"})
-    add_consumer_queue(app, "ledger")
-    assert set(found()) == {"django_outbox.W192"}
-    add_task(app, "billing.book", consumer_name="ledger.book")
-    assert found() == {}
-
-
 def test_a_task_without_the_mixin(project, found):
     add_task(project({"#": "ledger.book"}), "ledger.book", base=Task)
     assert set(found()) == {"django_outbox.W193"}
@@ -122,14 +109,6 @@ def test_eager_mode_is_reported_if_the_tasks_are_this_projects(project, found):
     assert set(found(deploy=False)) == {"django_outbox.W195"}
     add_consumer_queue(project({"#": "book"}, task_always_eager=True), "ledger")
     assert set(found(deploy=False)) == {"django_outbox.W195"}
-
-
-def test_beat_starts_a_task_that_is_not_registered(project, found):
-    app = project({"#": "ledger.book"})
-    app.add_periodic_task(5, app.signature("django_outbox.tasks.relay"))
-    assert set(found()) == {"django_outbox.W196"}
-    add_task(app, "django_outbox.tasks.relay", base=Task)
-    assert found() == {}
 
 
 def test_redis_holds_the_only_copy_of_events_for_own_tasks(project, found):

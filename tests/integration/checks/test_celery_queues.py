@@ -114,12 +114,3 @@ def test_a_publisher_whose_queue_no_worker_reads_is_reported(new_app, outbox_set
     assert (message.id, "'ledger'" in message.msg) == ("django_outbox.W183", True)
     add_consumer_queue(app, "ledger")
     assert not only("W183")
-
-
-@pytest.mark.parametrize(
-    ("accepted", "found"), [(["pickle"], ["django_outbox.W185"]), (["application/json"], [])]
-)
-def test_workers_that_refuse_json_are_reported(new_app, outbox_settings, only, accepted, found):
-    outbox_settings(PUBLISHERS={"default": PUBLISHER})
-    new_app(REDIS, accept_content=accepted)
-    assert [each.id for each in only("W185")] == found

@@ -12,7 +12,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.operations.monitoring.backlog import read_brokers
 from tests.support.ports import free_port
 
-CHECK_IDS = ("django_outbox.W075", "django_outbox.E076", "django_outbox.W077")
+CHECK_IDS = ("django_outbox.W075", "django_outbox.E076")
 NEW_PROTOCOL = {"group.protocol": "consumer", "session.timeout.ms": 6000}
 
 
@@ -55,13 +55,6 @@ def warnings():
         ({"group.id": "mine"}, "django_outbox.E076", "group.id"),
         ({"enable.auto.offset.store": True}, "django_outbox.E076", "enable.auto.offset.store"),
         ({"topic.acks": 1}, "django_outbox.E076", "topic.acks"),
-        (NEW_PROTOCOL, "django_outbox.W077", "session.timeout.ms"),
-        (
-            {"group.protocol": "Consumer", "heartbeat.interval.ms": 9},
-            "django_outbox.W077",
-            "heartbeat.interval.ms",
-        ),
-        ({"fetch.max.bytes": 1000}, "django_outbox.W077", "fetch.max.bytes"),
     ],
 )
 def test_a_harmful_property_is_named(configure, config, check_id, named):

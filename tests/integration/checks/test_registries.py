@@ -1,10 +1,13 @@
 from __future__ import annotations
 
 import pytest
+from django.db import transaction
 
+from django_outbox import enqueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.event_types import event_type
+from django_outbox.exceptions import NoRoute
 from tests.support.databases import needs_postgresql
 from tests.support.registries import forget_event_type
 
@@ -39,29 +42,15 @@ def test_two_consumers_under_one_name_are_reported(consumers, run_checks):
     assert "'ledger'" in message.msg
 
 
-def test_a_consumer_that_nothing_can_reach_is_reported(consumers, outbox_settings, run_checks):
-    @consumer("parcel.lost", "parcel.*", name="claims")
-    def handle(message): ...
-
-    outbox_settings(PUBLISHERS=LOCAL, ROUTES=[("invoice.*", {})])
-    (message,) = run_checks()
-    assert message.id == "django_outbox.W004"
-    assert "'claims'" in message.msg
-
-
-def test_behind_a_broker_a_consumer_may_wait_for_what_others_send(consumers, outbox_settings, ids):
-    @consumer("parcel.lost", name="claims")
-    def handle(message): ...
-
-    outbox_settings(ROUTES=[("invoice.*", {})])
+@pytest.mark.parametrize("routes", [[], [("invoice.*", {})]])
+def test_a_topic_without_a_route_is_refused_only_when_it_is_enqueued(
+    database, consumers, issued, outbox_settings, ids, routes
+):
+    consumer("parcel.lost", name="claims")(print)
+    outbox_settings(PUBLISHERS=LOCAL, ROUTES=routes)
     assert ids() == []
-
-
-def test_an_event_type_that_no_route_takes_is_reported(issued, outbox_settings, run_checks, ids):
-    assert ids() == []
-    outbox_settings(ROUTES=[("invoice.*", {})])
-    assert "django_outbox.W005" in ids()
-    assert any("'parcel.lost'" in message.msg for message in run_checks())
+    with pytest.raises(NoRoute, match=r"parcel\.lost"), transaction.atomic():
+        enqueue("parcel.lost", {})
 
 
 def topology(**queues):

@@ -221,11 +221,6 @@ def test_a_publisher_that_no_route_names_may_take_its_time(outbox_settings, ids)
     assert ids() == []
 
 
-def test_no_routes_at_all_are_reported(outbox_settings, ids):
-    outbox_settings(ROUTES=[])
-    assert ids() == ["django_outbox.W001"]
-
-
 @pytest.mark.parametrize(
     "patterns",
     [

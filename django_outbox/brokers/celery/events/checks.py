@@ -64,12 +64,6 @@ class _Publisher:
         return False
 
     @property
-    def refuses_json(self) -> bool:
-        """Return whether the workers of the publisher's ``APP`` would refuse its events."""
-        accepted = self.app.conf.accept_content if self.app else None
-        return accepted is not None and not {"json", "application/json"} & set(accepted)
-
-    @property
     def seems_local(self) -> bool:
         """Return whether the tasks seem to be this project's, without loading them."""
         packages = {name for each in apps.get_app_configs() for name in (each.label, each.name)}
@@ -125,12 +119,10 @@ def _driver_of(app: Any) -> str:
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about entries of ``TASKS`` that get no events, unread queues, refused JSON and eager mode."""
+    """Report entries of ``TASKS`` that get no events, unread queues and eager mode."""
     for publisher in _publishers():
         yield from _hidden_patterns(publisher)
         yield from _mistaken_entries(publisher.alias, publisher.queue, publisher.tasks)
-        if publisher.refuses_json:
-            yield json_refused(publisher.alias)
         if publisher.app is not None and publisher.seems_local:
             if publisher.has_unknown_queue:
                 yield events_unread(publisher.alias, publisher.queue)
@@ -226,13 +218,11 @@ def _publishers_of(pattern: str) -> Iterator[str]:
 
 
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about names in ``TASKS`` that are misspelt, or that are not consumer tasks.
+    """Report tasks in ``TASKS`` that are not consumer tasks, or whose queue is not read.
 
     A name that this project does not define usually belongs to another project's workers.
     """
-    publishers = list(_publishers())
-    named = {name for each in publishers for name in each.tasks.values()}
-    for publisher in publishers:
+    for publisher in _publishers():
         tasks = _loaded_tasks(publisher.app or _current_app())
         consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
         former_names = {task.consumer_name for task in consumers.values()}
@@ -241,17 +231,9 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
                 continue  # Neither the queue nor any task is this project's.
             if not publisher.seems_local:  # Otherwise, check_publishers() has reported it.
                 yield events_unread(publisher.alias, publisher.queue)
-        unused = [
-            n for n, task in consumers.items() if n not in named and not _gets_deliveries(task)
-        ]
-        for name in dict.fromkeys(publisher.tasks.values()) if tasks else ():
-            if name in tasks:
-                if name not in consumers:
-                    yield not_a_consumer_task(publisher.alias, name)
-            elif name not in former_names:
-                guesses = get_close_matches(name, unused, n=1, cutoff=0.85)
-                if guesses or publisher.has_own_queue:
-                    yield unknown_task(publisher.alias, name, guesses)
+        for name in dict.fromkeys(publisher.tasks.values()):
+            if name in tasks and name not in consumers:
+                yield not_a_consumer_task(publisher.alias, name)
 
 
 def check_app_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -260,15 +242,6 @@ def check_app_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
         tasks = {name: task for app in _apps() for name, task in _loaded_tasks(app).items()}
         if names := sorted(name for name, task in tasks.items() if _is_consumer(task)):
             yield task_without_app(names[0])
-
-
-def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if beat starts a task of this package that the workers have not registered."""
-    for app in _apps():
-        scheduled = {str(each.get("task")) for each in (app.conf.beat_schedule or {}).values()}
-        ours = sorted(name for name in scheduled if name.startswith("django_outbox."))
-        tasks = _loaded_tasks(app) if ours else {}
-        yield from (own_task_unknown(name) for name in ours if tasks and name not in tasks)
 
 
 def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -352,18 +325,6 @@ def pattern_misses_topic(alias: str, pattern: str, topic: str) -> checks.Warning
     )
 
 
-def unknown_task(alias: str, task: str, guesses: list[str]) -> checks.Warning:
-    guess = f"Did you mean {guesses[0]!r}? " if guesses else ""
-    return checks.Warning(
-        f"{_tasks_setting(alias)} names {task!r}, but this project has no such task, so its"
-        " workers would reject the events.",
-        hint=f"{guess}If the task was renamed, keep its old name as consumer_name. Otherwise, correct"
-        " the name, or make Celery import the task's module. If another project's workers run the task,"
-        " silence this warning.",
-        id="django_outbox.W192",
-    )
-
-
 def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
     return checks.Warning(
         f"The publisher {alias!r} sends events to the task {task!r}, which does not use ConsumerMixin."
@@ -387,15 +348,6 @@ def eager_mode_ignored(alias: str) -> checks.Warning:
         " and wait there for a worker.",
         hint=f"Run a worker. Or, to run consumer tasks right after the commit in eager mode, {_CURE}",
         id="django_outbox.W195",
-    )
-
-
-def own_task_unknown(task: str) -> checks.Warning:
-    return checks.Warning(
-        f"Celery beat starts {task!r}, but the workers have no such task and discard its calls.",
-        hint="Check the name, and call app.autodiscover_tasks() without arguments, or add"
-        " 'django_outbox.tasks' to Celery's setting imports.",
-        id="django_outbox.W196",
     )
 
 
@@ -431,15 +383,6 @@ def task_without_app(task: str) -> checks.Error:
         hint='Add "CELERY": {"APP": "shop.celery:app"} to OUTBOX, call add_periodic_tasks(app), and run'
         " migrate. If only another service runs this task, silence this check.",
         id="django_outbox.E223",
-    )
-
-
-def json_refused(alias: str) -> checks.Warning:
-    return checks.Warning(
-        f"The publisher {alias!r} sends events as JSON, but the setting accept_content of its Celery"
-        " app does not allow JSON, so the workers reject every event.",
-        hint='Add "json" to accept_content, and requeue any dead letters.',
-        id="django_outbox.W185",
     )
 
 
