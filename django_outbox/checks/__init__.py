@@ -48,7 +48,6 @@ _WITH_VALID_SETTINGS: Final = (
     "idempotency.checks.check_sealing",
     "brokers.debezium.checks.check_support",
     "brokers.debezium.checks.check_list",
-    "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
     "durable.checks.check_calls",
     "brokers.celery.wakeups.checks.check_set_up",
@@ -65,7 +64,6 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.retry_schedules.check_retry_schedules",
     "schedules.checks.check_schedules",
     "brokers.kafka.checks.check_config",
-    "checks.deliveries.check_routes",
     "checks.deliveries.check_consumer_tasks",
     "checks.deliveries.check_reactions",
     "checks.deliveries.check_limits",
@@ -79,8 +77,6 @@ _WITH_VALID_SETTINGS: Final = (
 )
 _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_publishers_for_production",
-    "checks.settings.check_relay_of_its_own",
-    "checks.settings.check_retention",
     "checks.settings.check_seen_in_cache",
     "idempotency.url_checks.check_views",
     "durable.checks.check_task_classes",
@@ -115,7 +111,6 @@ _OF_ONE: Final = (
     "checks.databases.check_database",
     "checks.databases.check_server",
     "checks.databases.check_autovacuum",
-    "checks.deliveries.check_routes",
     "checks.deliveries.check_stored_consumers",
     "checks.received_options.check_received_topics",
     "mongodb.checks.check_app",

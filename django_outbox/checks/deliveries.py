@@ -1,4 +1,4 @@
-"""System checks for the database transport and for routes with several publishers."""
+"""System checks for the database transport and for the options that need it."""
 
 from __future__ import annotations
 
@@ -27,19 +27,6 @@ from django_outbox.parts import has_events_in_celery
 
 if TYPE_CHECKING:
     from django_outbox.operations.stored_consumers import Stored
-
-
-def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the local publisher is one of a route's several publishers."""
-    settings = outbox_settings()
-    if not supports_deliveries():
-        return  # The database's own check refuses every route with several publishers.
-    for route in settings.routes.routes:
-        if not route.other_publishers:
-            continue
-        for name in route.publishers:
-            if settings.publishers[name].backend == LOCAL_PUBLISHER:
-                yield local_among_several(route.pattern, name)
 
 
 def check_consumer_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -167,15 +154,6 @@ def not_in_the_code(stored: Stored) -> checks.Warning:
         what,
         hint=f"{first}Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
         id="django_outbox.W116",
-    )
-
-
-def local_among_several(pattern: str, alias: str) -> checks.Warning:
-    return checks.Warning(
-        f"The route {pattern!r} in OUTBOX['ROUTES'] names the local publisher {alias!r} beside"
-        " others. Its consumers run in the relay's thread, so a slow one delays all publishers.",
-        hint="Use django_outbox.publishers.database.DatabasePublisher, and run outbox_consume.",
-        id="django_outbox.W119",
     )
 
 

@@ -413,20 +413,6 @@ def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
             yield forgetful_publisher(alias, config.backend)
 
 
-def check_relay_of_its_own(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Check that the development setting ``PUBLISH_ON_COMMIT`` is off."""
-    if outbox_settings().publish_on_commit:
-        yield published_by_requests()
-
-
-def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if published messages or inbox rows are kept forever."""
-    retention = outbox_settings().retention
-    kept = [name for name in ("published", "processed") if getattr(retention, name) is None]
-    if kept:
-        yield kept_for_ever(kept)
-
-
 def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX["SOURCE"]`` is set if events are published to a broker."""
     if getattr(django_settings, "OUTBOX", {}).get("SOURCE"):
@@ -463,24 +449,6 @@ def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
         hint=f"This publisher is for development and tests. Use the {without_broker}, RabbitMQ, "
         "Kafka or Celery publisher.",
         id="django_outbox.W003",
-    )
-
-
-def published_by_requests() -> checks.Warning:
-    return checks.Warning(
-        "OUTBOX['PUBLISH_ON_COMMIT'] is on. It is meant for development, and has no effect "
-        "when DEBUG is off.",
-        hint="Run manage.py outbox_relay as a service, and set 'PUBLISH_ON_COMMIT': DEBUG.",
-        id="django_outbox.W030",
-    )
-
-
-def kept_for_ever(kept: Sequence[str]) -> checks.Warning:
-    return checks.Warning(
-        f"OUTBOX['RETENTION'] keeps {' and '.join(kept)} messages forever, so the tables "
-        "grow without limit.",
-        hint="Set a retention period, and run outbox_prune regularly.",
-        id="django_outbox.W024",
     )
 
 

@@ -7,7 +7,6 @@ from uuid import uuid4
 
 import pika
 import pytest
-from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
@@ -260,7 +259,6 @@ def test_rows_stay_reachable_after_the_option_or_their_queue_is_removed(plant, o
     assert collect_status().dead_letters[name] == 2
     run("--queue", name, "--requeue", "--id", str(rows.first().message_id))
     outbox_settings(TOPOLOGY={"URL": plant.broker.url}, CONSUMERS=IN_TABLE)
-    assert "django_outbox.W160" in [each.id for each in checks.run_checks(tags=["django_outbox"])]
     with pytest.raises(CommandError):
         run("--requeue", "--all")
     run("--discard", "--all", "--reason", "gone")

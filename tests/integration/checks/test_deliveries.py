@@ -1,7 +1,6 @@
 """The checks of the database transport and of routes with several publishers."""
 
 import pytest
-from django.core import checks
 
 from django_outbox.checks import deliveries
 from django_outbox.conf import LOCAL_PUBLISHER, settings_problems
@@ -40,19 +39,13 @@ def test_a_wrong_list_of_publishers_is_refused(outbox_settings, options, named):
     assert named in problem
 
 
-def test_the_local_publisher_beside_others_is_reported(outbox_settings):
-    outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": ["default", "local"]})])
-    assert "django_outbox.W119" in [each.id for each in checks.run_checks(tags=["django_outbox"])]
-
-
 @pytest.mark.thorough
 @on_mongodb
 def test_mongodb_is_refused(database, outbox_settings):
     outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": "local"})])
-    assert ids(deliveries.check_routes) == ids(deliveries.check_stored_consumers) == []
+    assert ids(deliveries.check_stored_consumers) == []
     assert ids(mongodb_checks.check_routes) == []
     outbox_settings(ROUTES=[("#", {})])
-    assert ids(deliveries.check_routes) == []
     assert ids(mongodb_checks.check_routes) == ["django_outbox.E115"]
 
 

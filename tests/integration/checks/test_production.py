@@ -29,24 +29,6 @@ def only(run_checks):
     return lambda *wanted, **options: [m for m in run_checks(**options) if m.id[14:] in wanted]
 
 
-def test_rows_that_are_kept_for_ever_are_reported(outbox_settings, only):
-    assert not only("W024", deploy=True)
-    outbox_settings(RETENTION={"published": None, "processed": None})
-    (message,) = only("W024", deploy=True)
-    assert message.id == "django_outbox.W024"
-    assert "published and processed" in message.msg
-    assert not only("W024")
-
-
-def test_requests_that_publish_their_own_events_are_reported(outbox_settings, only):
-    assert not only("W030", deploy=True)
-    outbox_settings(PUBLISH_ON_COMMIT=True)
-    assert not only("W030")
-    (message,) = only("W030", deploy=True)
-    assert message.id == "django_outbox.W030"
-    assert "outbox_relay" in message.hint
-
-
 def publishing_with(backend):
     return {"PUBLISHERS": {"default": {"BACKEND": f"django_outbox.publishers.{backend}"}}}
 

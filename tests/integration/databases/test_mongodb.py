@@ -13,7 +13,6 @@ from django.core.management import CommandError, call_command
 from django.db import DatabaseError, connection, transaction
 
 from django_outbox import Message, enqueue
-from django_outbox.checks.deliveries import check_routes
 from django_outbox.checks.settings import forgetful_publisher
 from django_outbox.consumers import Processed, once_outside, process_once
 from django_outbox.consumers.attempt import deliver
@@ -307,7 +306,7 @@ def test_no_hint_recommends_the_database_transport(database, settings, outbox_se
     outbox_settings(
         PUBLISHERS={"default": local, "b": local}, ROUTES=[("#", {"publisher": ["default", "b"]})]
     )
-    found = [*check_routes(), *mongodb_checks.check_routes()]
+    found = mongodb_checks.check_routes()
     assert [each.id for each in found] == ["django_outbox.E115"]
     outbox_settings(ROUTES=[("#", {})])
     with pytest.raises(CommandError, match="MongoDB") as refused:
