@@ -138,7 +138,7 @@ def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
     task.apply_async = apply_async
 
 
-def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
+def _check_app_is_installed(**kwargs: Any) -> list[checks.Error]:
     return check_app_is_installed("The Celery app calls add_periodic_tasks()")
 
 

@@ -24,7 +24,7 @@ from django_outbox.conf import (
     task_backends,
 )
 from django_outbox.consumers.options import takes_arguments
-from django_outbox.consumers.registry import registry_problems
+from django_outbox.consumers.registry import is_registered, registry_problems
 from django_outbox.databases import supports_deliveries
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -79,9 +79,10 @@ def _check_publisher(alias: str, config: PublisherConfig) -> Iterator[CheckMessa
         yield not_a_publisher(alias, config.backend, missing)
         return
     if not takes_arguments(backend, 2):
-        yield wrong_publisher_signature(alias, "__init__(self, alias, options)")
+        yield not_a_publisher(alias, config.backend, ["__init__(self, alias, options)"])
     if not takes_arguments(backend.check, 2):
-        yield wrong_publisher_signature(alias, "the class method check(cls, alias, options)")
+        signature = "the class method check(cls, alias, options)"
+        yield not_a_publisher(alias, config.backend, [signature])
         return
     for problem, hint in backend.check(alias, config.options) or ():
         yield wrong_publisher_option(problem, hint)
@@ -169,14 +170,6 @@ def not_a_publisher(alias: str, backend: str, missing: Sequence[str]) -> Error:
     )
 
 
-def wrong_publisher_signature(alias: str, method: str) -> checks.Warning:
-    return checks.Warning(
-        f"The class in OUTBOX['PUBLISHERS'][{alias!r}]['BACKEND'] lacks {method}.",
-        hint="Define it as django_outbox.publishers.base.Publisher does.",
-        id="django_outbox.W353",
-    )
-
-
 def wrong_publisher_option(problem: str, hint: str) -> Error:
     return Error(problem, hint=hint or None, id="django_outbox.E004")
 
@@ -241,7 +234,8 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     try:
         queues = [queue for broker in all_brokers() for queue in broker.queues()]
     except ImproperlyConfiguredOutbox as error:
-        yield unusable_topology(str(error))
+        report = unknown_consumer if _lacks_a_listed_consumer() else unusable_topology
+        yield report(str(error))
         return
     about = {
         Gap.CONSUMER: queue_without_consumer,
@@ -251,6 +245,18 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     for found in dead_ends(all_bindings()) if queues or in_publishers else ():
         if found.gap in about:
             yield about[found.gap](found.text, found.hint)
+
+
+def _lacks_a_listed_consumer() -> bool:
+    """Return whether the ``CONSUMERS`` of a queue name a consumer that this process does not have."""
+    settings = outbox_settings()
+    names: list[object] = []
+    for options in (settings.topology, *(each.options for each in settings.publishers.values())):
+        with suppress(AttributeError, TypeError):  # The setting may have any shape.
+            for queue in options.get("QUEUES", {}).values():
+                if isinstance(listed := queue.get("CONSUMERS"), list | tuple):
+                    names += listed
+    return any(isinstance(name, str) and not is_registered(name) for name in names)
 
 
 def wrong_consumer(problem: str, hint: str) -> Error:
@@ -269,7 +275,12 @@ def consumer_without_queue(problem: str, hint: str) -> checks.Error:
     return checks.Error(problem, hint=hint, id="django_outbox.E021")
 
 
-def unusable_topology(problem: str) -> checks.Warning:
+def unusable_topology(problem: str) -> Error:
+    return Error(problem, id="django_outbox.E019")
+
+
+def unknown_consumer(problem: str) -> checks.Warning:
+    # Test settings may leave out the consumer's app or task backend, and its module may need migrate.
     return checks.Warning(
         problem,
         hint="Fix the topology. Until then, outbox_topology and outbox_consume refuse to run.",

@@ -160,7 +160,7 @@ class OutboxBackend(BaseTaskBackend):
         return enqueue_task(self, task, args, kwargs, seal=seal, key=key, headers=headers)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Warn if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""
+        """Report if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""
         return check_app_is_installed(f"TASKS[{self.alias!r}] sends tasks through the outbox")
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:

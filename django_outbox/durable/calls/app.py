@@ -184,8 +184,8 @@ def _store_or_send(
     return send(producer, name, message, **options)
 
 
-def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
-    """Return a warning if ``django_outbox`` is missing from ``INSTALLED_APPS``.
+def _check_app_is_installed(**kwargs: Any) -> list[checks.Error]:
+    """Return an error if ``django_outbox`` is missing from ``INSTALLED_APPS``.
 
     The library's other system checks do not run in that case.
     """

@@ -130,11 +130,23 @@ def test_partitions_that_aggregates_may_leave_are_reported(
     assert ids() == found
 
 
-def test_a_topology_that_cannot_be_made_is_reported(consumers, outbox_settings, run_checks):
-    outbox_settings(**topology(claims={"CONSUMERS": ["cliams"]}))
+@pytest.mark.parametrize(
+    ("queue", "expected", "named"),
+    [
+        ({"PARTITONS": 2}, "django_outbox.E019", "'PARTITONS'"),
+        ({"CONSUMERS": "claims"}, "django_outbox.E019", "'CONSUMERS'"),
+        (["claims"], "django_outbox.E019", "'QUEUES'"),
+        ({"CONSUMERS": ["cliams"]}, "django_outbox.W019", "'cliams'"),
+        ({"CONSUMERS": ["django-tasks"]}, "django_outbox.W019", "'django-tasks'"),
+    ],
+)
+def test_an_invalid_topology_is_refused_unless_other_settings_may_have_its_consumer(
+    consumers, outbox_settings, run_checks, queue, expected, named
+):
+    outbox_settings(**topology(claims=queue))
     (message,) = run_checks()
-    assert message.id == "django_outbox.W019"
-    assert "'cliams'" in message.msg
+    assert message.id == expected
+    assert named in message.msg
 
 
 @needs_postgresql

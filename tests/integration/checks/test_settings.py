@@ -168,8 +168,8 @@ def test_a_class_that_is_no_publisher_is_reported(name, what, outbox_settings, r
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("WithoutOptions", "django_outbox.W353"),
-        ("ChecksAsInstance", "django_outbox.W353"),
+        ("WithoutOptions", "django_outbox.E003"),
+        ("ChecksAsInstance", "django_outbox.E003"),
         ("BoundedBySeconds", "django_outbox.E006"),
     ],
 )

@@ -51,13 +51,13 @@ def check_project(folder, *flags, **modules):
 @pytest.mark.slow
 def test_a_celery_app_without_the_installed_app(tmp_path):
     output = check_project(tmp_path, celery=APP, __init__="from .celery import app", settings="")
-    assert "django_outbox.W070" in output
+    assert "django_outbox.E070" in output
 
 
 @pytest.mark.slow
 def test_a_task_backend_without_the_installed_app(tmp_path):
     settings = f"import {PACKAGE}.checks\nTASKS = {{'default': {{'BACKEND': {TASK_BACKEND!r}}}}}"
-    assert "django_outbox.W070" in check_project(tmp_path, settings=settings)
+    assert "django_outbox.E070" in check_project(tmp_path, settings=settings)
 
 
 @pytest.mark.slow

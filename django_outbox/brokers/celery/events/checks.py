@@ -148,7 +148,7 @@ def _has_own_topics(task: str) -> bool:
 
 
 def _mistaken_entries(alias: str, queue: str, tasks: Mapping[str, str]) -> Iterator[CheckMessage]:
-    """Warn about entries that are swapped, or whose pattern misses the topics that it seems to mean.
+    """Report entries that are swapped, or whose pattern misses the topics that it seems to mean.
 
     A topic needs no event type, so it is not enough that a pattern matches no declared topic.
     The patterns of a list in ``SEND_TO`` have empty names in ``tasks``.
@@ -156,10 +156,12 @@ def _mistaken_entries(alias: str, queue: str, tasks: Mapping[str, str]) -> Itera
     topics = sorted({each.topic for each in all_event_types()})
     for pattern, name in tasks.items():
         is_used = any(matches(pattern, topic) for topic in topics)
-        if _has_wildcard(name) or (name in topics and not is_used):
+        if _has_wildcard(name):
             yield entry_swapped(alias, pattern, name)
         elif _has_wildcard(queue) and not (is_used or _has_wildcard(pattern)):
             yield entry_swapped(alias, pattern, queue)
+        elif name in topics and not is_used:  # A task may be named like a topic.
+            yield pattern_misses_topic(alias, pattern, name)
         elif pattern == "*":
             if not is_used or any("." in topic for topic in topics):
                 yield star_misses_topics(alias)
@@ -297,12 +299,12 @@ def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> che
     )
 
 
-def entry_swapped(alias: str, pattern: str, name: str) -> checks.Warning:
-    return checks.Warning(
+def entry_swapped(alias: str, pattern: str, name: str) -> checks.Error:
+    return checks.Error(
         f"{_tasks_setting(alias)} uses {pattern!r} as a topic pattern, and {name!r} as the name of a"
-        " task or queue. They seem to be swapped, so this entry gets no events.",
+        " task or queue. They are swapped, so this entry gets no events.",
         hint="Write a queue's entries as {topic pattern: task name}, or in SEND_TO as [topic pattern].",
-        id="django_outbox.W350",
+        id="django_outbox.E350",
     )
 
 
