@@ -80,7 +80,6 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_seen_in_cache",
     "idempotency.url_checks.check_views",
     "durable.checks.check_task_classes",
-    "brokers.celery.events.checks.check_tasks",
     "brokers.celery.events.checks.check_brokers",
     "durable.checks.check_relay_queue",
     "checks.durable_inbox.check_cluster",
@@ -93,6 +92,7 @@ _FOR_DEPLOYMENT: Final = (
 #: Deployment checks that a starting Celery worker runs too, by their second tag.
 _FOR_WORKERS: Final = (
     "brokers.celery.events.checks.check_app_is_set",
+    "brokers.celery.events.checks.check_tasks",
     "durable.checks.check_ignored_options",
 )
 _WITH_DATABASE: Final = (

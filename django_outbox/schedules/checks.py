@@ -8,13 +8,15 @@ from collections.abc import Iterator
 from inspect import signature
 from typing import Any
 
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 
-from django_outbox.conf import outbox_settings, task_backends
+from django_outbox.conf import TASK_BACKEND, outbox_settings, task_backends
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RefusedMessage
 from django_outbox.foundation.orm.tenancy import configured
+from django_outbox.foundation.startup.test_runs import is_running_tests
 from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import Schedule
 from django_outbox.parts import undiscovered_schedules
@@ -37,13 +39,7 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         if problem := _of_event(each) if each.task is None else _of_task(each):
             problems.append((each.name, problem))
         elif each.task is not None and each.task.backend not in task_backends():
-            yield checks.Warning(
-                f"The task of the schedule {each.name!r} does not use the outbox, so it would run"
-                " inside the relay without retries, or not at all.",
-                hint=f"Outside tests, set TASKS[{each.task.backend!r}]['BACKEND'] to"
-                " 'django_outbox.django_tasks.OutboxBackend'.",
-                id="django_outbox.W171",
-            )
+            yield _task_without_outbox(each.name, each.task.backend)
         if isinstance(each.timing, Cron) and each.timing.has_two_kinds_of_day:
             yield checks.Warning(
                 f"The schedule {each.name!r} names days of the month and days of the week. As in"
@@ -71,6 +67,19 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         yield checks.Error(
             f"The schedule {name!r} is invalid.", hint=problem, id="django_outbox.E170"
         )
+
+
+def _task_without_outbox(name: str, backend: str) -> checks.CheckMessage:
+    """Return an error if production would use Django's default backend, and otherwise a warning."""
+    problem = (
+        f"The task of the schedule {name!r} does not use the outbox, so it would run inside the relay"
+        " without retries, or not at all."
+    )
+    hint = f"Outside tests, set TASKS[{backend!r}]['BACKEND'] to {TASK_BACKEND!r}."
+    is_chosen = settings.is_overridden("TASKS")  # type: ignore[misc]  # The stubs take it for a setting.
+    if is_chosen or settings.DEBUG or is_running_tests():
+        return checks.Warning(problem, hint=hint, id="django_outbox.W171")
+    return checks.Error(problem, hint=hint, id="django_outbox.E171")
 
 
 def _only_tenants_have_outboxes() -> bool:

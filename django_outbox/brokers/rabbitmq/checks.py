@@ -35,14 +35,14 @@ def valid_topology() -> Topology | None:
 
 
 def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about queues with more than 64 partitions.
+    """Report each queue that needs order and has more than 64 partitions.
 
     With that many, a restart of RabbitMQ can move an aggregate to another partition, so that its
     events are handled out of order.
     """
     if outbox_settings().topology and (planned := valid_topology()):
         for queue in planned.queues:
-            if queue.is_ordered and not queue.has_buckets:
+            if queue.needs_order and queue.is_ordered and not queue.has_buckets:
                 yield too_many_partitions(queue.name, queue.partitions)
 
 
@@ -79,12 +79,13 @@ def unordered_queue(queue: str) -> checks.Error:
     )
 
 
-def too_many_partitions(queue: str, number: int) -> checks.Warning:
-    return checks.Warning(
+def too_many_partitions(queue: str, number: int) -> checks.Error:
+    return checks.Error(
         f"The queue {queue!r} has {number} partitions. With more than 64, a restart of RabbitMQ"
         " can move an aggregate to another partition, so its events may be handled out of order.",
-        hint="Use at most 64 partitions, or empty the partitions before restarting RabbitMQ.",
-        id="django_outbox.W031",
+        hint="Use at most 64 partitions, as docs/howto/rabbitmq.md describes. If the queue's consumers need"
+        ' no order, give it "NEEDS_ORDER": False.',
+        id="django_outbox.E031",
     )
 
 

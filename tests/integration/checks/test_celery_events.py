@@ -82,9 +82,14 @@ def test_a_pattern_behind_an_earlier_one(project, found, tasks, is_hidden):
     assert set(found(deploy=False)) == ({"django_outbox.E191"} if is_hidden else set())
 
 
-def test_a_task_without_the_mixin(project, found):
-    add_task(project({"#": "ledger.book"}), "ledger.book", base=Task)
+def test_a_task_without_the_mixin_stops_the_workers_that_read_its_queue(project, found):
+    app = project({"#": "ledger.book"})
+    add_task(app, "ledger.book", base=Task)
     assert set(found()) == {"django_outbox.W193"}
+    add_consumer_queue(app, "ledger")
+    assert set(found()) == {"django_outbox.E193"}
+    with pytest.raises(SystemExit, match="E193"):
+        installing._exit_if_checks_fail()
 
 
 def test_a_consumer_that_nothing_calls(project, found, outbox_settings, settings):

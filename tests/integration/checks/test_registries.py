@@ -119,14 +119,21 @@ def test_a_consumer_needs_no_queue_in_settings_for_tests(consumers, outbox_setti
     assert "django_outbox.E021" not in ids()
 
 
-@pytest.mark.parametrize(("partitions", "found"), [(64, []), (65, ["django_outbox.W031"])])
-def test_partitions_that_aggregates_may_leave_are_reported(
-    consumers, outbox_settings, ids, partitions, found
+@pytest.mark.parametrize(
+    ("options", "found"),
+    [
+        ({"PARTITIONS": 64}, []),
+        ({"PARTITIONS": 65}, ["django_outbox.E031"]),
+        ({"PARTITIONS": 65, "NEEDS_ORDER": False}, []),
+    ],
+)
+def test_partitions_that_aggregates_may_leave_are_refused(
+    consumers, outbox_settings, ids, options, found
 ):
     @consumer("parcel.sent", name="claims")
     def claim(message): ...
 
-    outbox_settings(**topology(claims={"CONSUMERS": ["claims"], "PARTITIONS": partitions}))
+    outbox_settings(**topology(claims={"CONSUMERS": ["claims"], **options}))
     assert ids() == found
 
 

@@ -89,6 +89,24 @@ def mail(): ...
     assert "django_outbox.E071" not in output
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("debug", "expected"), [(False, "django_outbox.E171"), (True, "django_outbox.W171")]
+)
+def test_a_scheduled_task_with_djangos_default_backend(tmp_path, debug, expected):
+    schedules = f"""
+from {PACKAGE} import task
+from django_outbox.schedules import schedule
+
+@task
+def report(): ...
+
+schedule("report", task=report, every=60)
+"""
+    settings = f"{SETTINGS}DEBUG = {debug}"
+    assert expected in check_project(tmp_path, settings=settings, outbox_schedules=schedules)
+
+
 @pytest.fixture
 def current_app_is_restored():
     before = current_app._get_current_object()

@@ -235,7 +235,9 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
                 yield events_unread(publisher.alias, publisher.queue)
         for name in dict.fromkeys(publisher.tasks.values()):
             if name in tasks and name not in consumers:
-                yield not_a_consumer_task(publisher.alias, name)
+                yield not_a_consumer_task(
+                    publisher.alias, name, is_run_here=publisher.has_own_queue
+                )
 
 
 def check_app_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -327,13 +329,16 @@ def pattern_misses_topic(alias: str, pattern: str, topic: str) -> checks.Warning
     )
 
 
-def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
-    return checks.Warning(
+def not_a_consumer_task(alias: str, task: str, *, is_run_here: bool) -> CheckMessage:
+    problem = (
         f"The publisher {alias!r} sends events to the task {task!r}, which does not use ConsumerMixin."
-        " An event is lost if the task fails, and duplicates are not skipped.",
-        hint="Declare the task with base=ConsumerTask, from django_outbox.contrib.celery.",
-        id="django_outbox.W193",
+        " An event is lost if the task fails, and duplicates are not skipped."
     )
+    hint = "Declare the task with base=ConsumerTask, from django_outbox.contrib.celery."
+    if is_run_here:
+        return checks.Error(problem, hint=hint, id="django_outbox.E193")
+    # Another project may run a consumer task of that name.
+    return checks.Warning(problem, hint=hint, id="django_outbox.W193")
 
 
 def consumer_never_called(name: str) -> checks.Error:
