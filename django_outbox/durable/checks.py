@@ -233,7 +233,8 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
         elif _FOR_CALLS.intersection(given) and not has_durable_setting():
             yield no_celery_app()
     storing = app or _durable_app()
-    if storing and str(storing.conf.result_backend or "").startswith("rpc"):
+    uses_rpc = storing and str(storing.conf.result_backend or "").startswith("rpc")
+    if uses_rpc and not storing.conf.task_ignore_result:
         yield results_need_the_broker()
     if _is_integration_loaded():
         yield from _check_current_app(app)

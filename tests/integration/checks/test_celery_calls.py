@@ -41,6 +41,11 @@ def test_an_app_that_needs_its_broker_at_the_call_is_reported(ids):
     assert ids() == ["django_outbox.W041"]
 
 
+def test_an_app_that_ignores_results_needs_no_broker_at_the_call(ids):
+    app(result_backend="rpc://", task_ignore_result=True)
+    assert ids() == []
+
+
 def test_arguments_cannot_be_sealed_without_a_key(ids, outbox_settings, settings):
     app()
     settings.OUTBOX_ENCRYPTION = {}
