@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import celery
 import pytest
 from django.utils import timezone
 
@@ -224,6 +225,10 @@ def test_held_messages_return_to_rabbitmq_before_its_consumer_timeout(called):
 @on_brokers("rabbitmq", "redis")
 def test_a_worker_that_loses_its_broker_while_it_holds_events_gets_them_again(called):
     if not called.plant:
+        if celery.__version__ == "5.7.0":
+            pytest.skip(
+                "any worker of Celery 5.7.0 can exit if it loses Redis while it holds messages"
+            )
         called.use_transport_options(**SOON_RESTORED)
     with called.worker_behind_proxies() as (worker, database, broker):
         database.refuse()
@@ -278,6 +283,8 @@ def test_a_redis_that_takes_no_writes_for_a_while_loses_and_repeats_nothing(
         database.refuse()
         ids = called.call(*events(3))
         worker.wait_for_line(HOLDING)
+        # kombu removes a message from the queue before it records it, and loses it if that write fails.
+        wait_until(lambda: redis_server.client.hlen("unacked") >= 3, "the worker holds all events")
         redis_server.refuse(how)
         database.accept()
         wait_until(Delivery.objects.exists, "the worker has stored events")
