@@ -131,14 +131,6 @@ def latest_commit_callbacks(connection: BaseDatabaseWrapper) -> Iterator[tuple[i
         yield position, callbacks[position][1]
 
 
-def insert_commit_callback(
-    connection: BaseDatabaseWrapper, position: int, callback: Callable[[], None]
-) -> None:
-    """Register an ``on_commit`` callback of the open ``atomic()`` block at this position."""
-    connection.on_commit(callback)
-    connection.run_on_commit.insert(position, connection.run_on_commit.pop())
-
-
 def call_commit_callbacks(
     connection: BaseDatabaseWrapper, first: int, is_wanted: Callable[[object], bool]
 ) -> None:

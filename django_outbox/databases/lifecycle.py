@@ -15,6 +15,7 @@ not in the diagram:
 - An operator can discard a message that is dead, or pending and not in flight. If it was being
   replayed, it is published again instead.
 - The application can cancel a message that was never attempted. It is then discarded.
+- The row of a ``delay_on_commit()`` can be held back until its caller has committed.
 - A pause also hides a retrying message when it becomes due.
 - The pending messages of a deleted tenant become dead.
 - A message that no relay has to send, such as one for Debezium, is published from the start.
@@ -282,6 +283,18 @@ _PENDING_AGAIN = {
 def make_due(rows: QuerySet[Any]) -> int:
     """Make pending messages due now. They keep their attempts, and so still block later messages."""
     return rows.update(**_DUE_NOW)
+
+
+def hold(rows: QuerySet[Any], duration: timedelta, *, keeps_place: bool) -> int:
+    """Delay new messages until ``release_held()``. With ``keeps_place``, they block their aggregates."""
+    blocking = {"attempts": 1, "last_attempt": LastAttempt.NOT_COUNTED} if keeps_place else {}
+    return rows.update(available_at=F("available_at") + duration, **blocking)
+
+
+def release_held(rows: QuerySet[Any], duration: timedelta) -> int:
+    """Undo ``hold()`` for the messages that no relay has claimed yet."""
+    held = rows.filter(status=Status.PENDING, leased_by="")
+    return held.update(available_at=F("available_at") - duration, attempts=0, last_attempt=None)
 
 
 def park(rows: QuerySet[Any]) -> int:

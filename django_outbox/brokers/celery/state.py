@@ -58,6 +58,8 @@ def is_from_pool(error: BaseException) -> bool:
 
 #: Whether ``delay_on_commit()`` or ``apply_async_on_commit()`` is making the current call.
 is_for_commit: Final = ContextVar("django_outbox_for_commit", default=False)
+#: The list in which that method collects the rows that it has to hold back, each with its call, or None.
+calls_to_hold: Final[ContextVar[list[Any] | None]] = ContextVar("django_outbox_held", default=None)
 
 #: The ``HandlerCalls`` of the handler whose transaction is open, or None.
 running_handler: Final[ContextVar[Any]] = ContextVar("django_outbox_handler", default=None)

@@ -27,6 +27,7 @@ from kombu.utils import json
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.outgoing import Entity, encoded, entities_to_text
+from django_outbox.brokers.celery.state import calls_to_hold
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
@@ -101,6 +102,8 @@ class Captured:
     message: dict[str, Any] = field(repr=False)
     """The fields of a ``StoredCall``, with the body in base64."""
     declared: list[Entity]
+    source: tuple[Any, str | None] = field(repr=False)
+    """The body with the caller's own objects, and the name of its serializer."""
 
     @property
     def due_at(self) -> datetime | None:
@@ -118,6 +121,13 @@ class Captured:
         """The call as it is stored."""
         return json.dumps({**self.message, "expires": self.details.get("expires")})
 
+    def stored_like(self, row: OutboxMessage) -> Any:
+        """Return a new value for the field ``call`` of the row's payload, encrypted if the old one is."""
+        __traceback_hide__ = True
+        if is_wrapper(row.payload["call"]):
+            return encrypted_call(self.text, row.topic, row.message_id)
+        return self.text
+
 
 def capture(
     send: Callable[..., Any], producer: Any, name: str, message: Any, options: Mapping[str, Any]
@@ -129,7 +139,7 @@ def capture(
     )
     events = SimpleNamespace(publish=kept.keep_event)
     send(kept, name, message, **{**options, "retry": False, "event_dispatcher": events})
-    return Captured(name, details_of(message), kept.message, kept.declared)
+    return Captured(name, details_of(message), kept.message, kept.declared, kept.source)
 
 
 def details_of(message: Any) -> Mapping[str, Any]:
@@ -174,6 +184,13 @@ class _CapturingProducer(Producer):
         self.channel = itself
         self.declared: list[Entity] = []
         self.message: dict[str, Any] = {"is_mandatory": is_mandatory}
+        self.source: tuple[Any, str | None] = (None, None)
+
+    def publish(self, body: Any, *args: Any, **options: Any) -> Any:
+        """Remember the body before it is serialized."""
+        __traceback_hide__ = True
+        self.source = (body, options.get("serializer"))
+        return super().publish(body, *args, **options)
 
     def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:
         """Record the queue or exchange instead of declaring it, so that the relay declares it."""
@@ -232,6 +249,7 @@ class NewCall:
     headers: dict[str, HeaderValue] = field(repr=False)
     expires: datetime | None
     keyed: KeyedCall | None
+    call: Captured = field(repr=False)
     is_revoked: bool = False
     """Whether it is a step that was revoked before it had a row."""
 
@@ -243,6 +261,8 @@ class NewCall:
             verify_for_writing(keyring(), database.alias)
         key, expires_first = keyed.key if keyed else None, partial(_expires_before, self.expires)
         stored = insert(database, row, self.payload, self.headers, key, expires_first)
+        if (to_hold := calls_to_hold.get()) is not None and stored.message_id == row.message_id:
+            to_hold.append((stored, self.call))
         if self.is_revoked:
             own = OutboxMessage.objects.using(database.alias).filter(message_id=row.message_id)
             own.update(revoked_at=DatabaseNow())
@@ -293,7 +313,7 @@ def new_call(
         available_at=due,
         is_fresh=True,
     )
-    return NewCall(row, payload, headers, _moment(call.details.get("expires")), keyed)
+    return NewCall(row, payload, headers, _moment(call.details.get("expires")), keyed, call)
 
 
 def encrypted_call(text: str, topic: str, message_id: UUID) -> Any:

@@ -17,8 +17,8 @@ from celery import Task
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
 
-from django_outbox.brokers.celery.state import is_for_commit, resending, uses_outbox
-from django_outbox.databases import database_for, outbox_alias, set_to
+from django_outbox.brokers.celery.state import resending, uses_outbox
+from django_outbox.databases import database_for, outbox_alias
 
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
 
@@ -61,29 +61,29 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> Any:
         """Queue the task so that it runs only if the current transaction commits.
 
-        If the call goes through the outbox, it is stored now and its ``AsyncResult`` is returned.
+        If the call goes through the outbox, it is stored now and its ``AsyncResult`` is returned. As
+        in Celery, the task waits for the earlier ``on_commit`` callbacks, and gets the values that its
+        arguments have then.
+
         Otherwise, None is returned, and the call is sent as in Celery: after the commit, or
         immediately if no transaction is open. Outside a transaction,
         ``OUTBOX["CELERY"]["OUTSIDE_TRANSACTION"]`` applies, as it does to ``delay``.
         """
         if _is_stored_now(self):
-            with set_to(is_for_commit, True):
-                result = self.delay(*args, **kwargs)
-            from django_outbox.durable.calls.commit_order import watch_until_commit
+            from django_outbox.durable.calls.commit_order import storing_for_commit
 
-            watch_until_commit(self, (*args, *kwargs.values()), {})
-            return result
+            with storing_for_commit(args, kwargs, is_callers=False):
+                return self.delay(*args, **kwargs)
         return super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> Any:
         """Queue the task like ``delay_on_commit``, but with the arguments of ``apply_async``."""
         if _is_stored_now(self):
-            with set_to(is_for_commit, True):
-                result = self.apply_async(*args, **kwargs)
-            from django_outbox.durable.calls.commit_order import watch_until_commit
+            from django_outbox.durable.calls.commit_order import storing_for_commit
 
-            watch_until_commit(self, (*args[:2], kwargs.get("args"), kwargs.get("kwargs")), kwargs)
-            return result
+            given = dict(zip(("args", "kwargs"), args, strict=False)) | kwargs
+            with storing_for_commit(given.get("args"), given.get("kwargs"), is_callers=True):
+                return self.apply_async(*args, **kwargs)
         return super().apply_async_on_commit(*args, **kwargs)
 
 
