@@ -1,4 +1,4 @@
-"""Apply the options of a durable call that are meant for the broker, or warn that they have no effect.
+"""Apply the options of a durable call that are meant for the broker, or find that only the broker can.
 
 The broker sees only the envelope, and an envelope that it drops is sent again. The options are read from
 the finished message, so they may come from the call, the task's class, a route or a signal's receiver.
@@ -9,37 +9,27 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Any, Final
 from uuid import UUID
 
 from django.db.models.fields.json import KT
-from kombu import Queue
 
-from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.durable.calls.once import is_first
 from django_outbox.durable.calls.storing import Captured
 from django_outbox.durable.envelopes import GROUP
+from django_outbox.exceptions import CallNotStored
 from django_outbox.models import OutboxMessage
 
 _DEDUPLICATE: Final = (
     "Every duplicate runs. Make the task idempotent, or drop duplicates of a waiting call with"
     " send_with_key()"
 )
-_COPY: Final = "No copy reaches another queue. Make one call for each queue"
 _EXPIRE: Final = "The call runs however long it has waited. Use Celery's expires"
 _LIMIT: Final = "Every call runs, however many are waiting. Use Celery's expires or send_with_key()"
-#: The properties, headers and queue arguments that have no effect, each with its advice.
-_PROPERTIES: Final = {
-    "MessageDeduplicationId": _DEDUPLICATE,
-    "message_attributes": "SQS does not get the attributes. Pass them as headers",
-}
-_HEADERS: Final = {
-    "x-deduplication-header": _DEDUPLICATE,
-    "x-delay": "The call is not delayed. Use Celery's countdown",
-    "CC": _COPY,
-    "BCC": _COPY,
-}
+#: The headers with which RabbitMQ or one of its plugins drops, delays or copies a message.
+_RABBITMQ_HEADERS: Final = ("x-deduplication-header", "x-delay", "CC", "BCC")
+#: The queue arguments that have no effect, each with its advice.
 _QUEUE_ARGUMENTS: Final = {
     "x-message-ttl": _EXPIRE,
     "x-expires": _EXPIRE,
@@ -59,19 +49,33 @@ _VALID_GROUP: Final = re.compile(r"[!-~]{1,128}")
 _LONGEST_SQS_DELAY: Final = 900
 
 
+def option_for_broker(call: Captured, queue: str, connection: Any) -> str | None:
+    """Return the name of an option that takes effect only if this broker gets the call's own message."""
+    properties, headers = call.message["properties"], call.message["headers"]
+    driver = connection.transport.driver_type
+    if driver == "sqs" and queue.endswith(".fifo") and "MessageDeduplicationId" in properties:
+        return "MessageDeduplicationId"
+    if driver != "amqp":
+        return None
+    # Celery derives this property from expires, which the worker applies.
+    if properties.get("expiration") is not None and call.details.get("expires") is None:
+        return "expiration"
+    return next((name for name in _RABBITMQ_HEADERS if headers.get(name)), None)
+
+
 def apply(call: Captured, queue: str, connection: Any) -> dict[str, str]:
-    """Give the call its delay, warn of ignored options, and return the fields for the row's payload."""
+    """Give the call its delay, and return the fields for the row's payload.
+
+    :raises CallNotStored: The broker is SQS, and the delay is not a number.
+    """
     __traceback_hide__ = True
-    for option, advice in _ignored_options(call):
-        _warn(call.task, option, advice)
     if not queue.endswith(".fifo"):  # kombu ignores the delay there.
         _count_down(call, connection)
     if (group := call.message["properties"].get("MessageGroupId")) is None:
         return {}
-    if isinstance(group, str) and _VALID_GROUP.fullmatch(group):
-        return {GROUP: group}
-    _warn(call.task, "MessageGroupId", "Pass a string of 1 to 128 ASCII characters without spaces")
-    return {}
+    if _VALID_GROUP.fullmatch(str(group)):
+        return {GROUP: str(group)}
+    return {GROUP: sha256(repr(group).encode()).hexdigest()}
 
 
 def ignored_settings(queue: Any) -> Iterator[tuple[str, str]]:
@@ -97,21 +101,6 @@ def groups_of(alias: str, message_ids: Collection[UUID]) -> dict[UUID, str]:
     return dict(rows.values_list("message_id", KT(f"payload__{GROUP}")))
 
 
-def _ignored_options(call: Captured) -> Iterator[tuple[str, str]]:
-    properties, headers = call.message["properties"], call.message["headers"]
-    for given, ignored in (properties, _PROPERTIES), (headers, _HEADERS):
-        for name, advice in ignored.items():
-            if given.get(name) is not None:
-                yield name, advice
-    # Celery derives this property from expires, which the worker applies.
-    if properties.get("expiration") is not None and call.details.get("expires") is None:
-        yield "expiration", _EXPIRE
-    for queue in call.declared:
-        if isinstance(queue, Queue):
-            for name, advice in ignored_settings(queue):
-                yield f"{name} of its queue", advice
-
-
 def _count_down(call: Captured, connection: Any) -> None:
     """Turn the broker's delay into the call's ``eta``, unless that is later."""
     properties = call.message["properties"]
@@ -124,21 +113,10 @@ def _count_down(call: Captured, connection: Any) -> None:
             seconds = min(seconds, _LONGEST_SQS_DELAY)
         due_at = datetime.now(UTC) + timedelta(seconds=seconds)
     except TypeError, ValueError, OverflowError:
-        _warn(call.task, option, "Pass a number of seconds")
+        if connection.transport.driver_type == "sqs":  # Other brokers ignore the option.
+            raise CallNotStored(call.task, f"its {option} is not a number of seconds", []) from None
         return
     if seconds > 0 and (call.due_at is None or call.due_at < due_at):
         eta = {"eta": due_at.isoformat()}
         call.details = {**call.details, **eta}
         call.message["headers"] = {**call.message["headers"], **eta}
-
-
-def _warn(task: str, option: str, advice: str) -> None:
-    if is_first("task_option_ignored", task, option):
-        logger.warning(
-            "A call of the durable task %r ignores the option %s. %s, or list the task in"
-            " OUTBOX['CELERY']['EXCLUDE']. This is logged once per process.",
-            task,
-            option,
-            advice,
-            extra={"event": "task_option_ignored", "task": task, "option": option},
-        )

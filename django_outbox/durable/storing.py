@@ -49,6 +49,10 @@ _NO_SINGLE_QUEUE: Final = (
     "it is a broadcast, or its exchange and routing key do not lead to exactly one of the app's"
     " queues. Route it to a queue whose name has at most 100 characters"
 )
+_NEEDS_BROKER: Final = (
+    "only the broker can apply its option {option}. Remove that option, and use send_with_key(),"
+    " countdown, expires or one call for each queue instead"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,10 +162,19 @@ def _store_if_durable(outgoing: Outgoing) -> bool:
     options = {key: value for key, value in outgoing.options.items() if key != KEY_OPTION}
     call = capture(outgoing.send, outgoing.producer, name, message, options)
     queue = queue_of_call(app, call) if stays else None
+    obstacle = _NO_SINGLE_QUEUE
+    connection = outgoing.producer.connection
+    if (
+        queue
+        and not is_retry
+        and (option := broker_options.option_for_broker(call, queue, connection))
+    ):
+        queue = None
+        obstacle = _NEEDS_BROKER.format(option=option)
     if queue is not None:
         new = _row_of(outgoing, call, queue, is_sequel=is_retry or bool(run and run.has_ended))
     elif stays and outgoing.promises and outgoing.may_be_refused:
-        raise CallNotStored(name, _NO_SINGLE_QUEUE, outgoing.promises)
+        raise CallNotStored(name, obstacle, outgoing.promises)
     else:
         new = call_for_broker(app, call, keyed, is_encrypted=_is_encrypted())
     if not refusals.fits_database(new):

@@ -1,15 +1,15 @@
-"""An option for the broker is applied to a durable call, or its caller is told that it is not."""
+"""An option for the broker is applied to a durable call, or the call goes to the broker."""
 
+import re
 from datetime import timedelta
 
 import pytest
-from celery import Task
 from django.utils import timezone
-from kombu import Queue
 from kombu.transport import memory
 
 from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
-from django_outbox.foundation.logs.repeats import counting_repeats
+from django_outbox.exceptions import CallNotStored
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked
@@ -37,10 +37,6 @@ def groups(durable, monkeypatch):
     return seen
 
 
-def warnings(caplog):
-    return [each.getMessage() for each in caplog.records if hasattr(each, "option")]
-
-
 @on_every_database
 @pytest.mark.parametrize("size", [0, LARGEST_COPY])
 def test_every_envelope_of_a_call_has_its_group(durable, groups, size):
@@ -56,11 +52,12 @@ def test_every_envelope_of_a_call_has_its_group(durable, groups, size):
 
 
 @pytest.mark.parametrize("group", [7, "", "with space", "x" * 129])
-def test_a_group_that_sqs_would_refuse_is_left_out(durable, pay, groups, caplog, group):
-    pay.apply_async([1], MessageGroupId=group)
+def test_a_group_that_sqs_would_refuse_gets_a_valid_name(durable, pay, groups, group):
+    for each in (group, group, "an other"):
+        pay.apply_async([1], MessageGroupId=each)
     durable.work()
-    assert groups == [None]
-    assert "MessageGroupId" in warnings(caplog)[0]
+    assert groups[0] == groups[1] != groups[2]
+    assert re.fullmatch("[!-~]{1,128}", groups[0])
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -92,39 +89,60 @@ def test_a_fifo_queue_has_no_delay_as_in_celery(durable, pay):
     assert message.headers["eta"] is None
 
 
-@pytest.mark.parametrize(
-    ("name", "options"),
+def test_sqs_refuses_a_delay_that_is_no_number(pay, groups):
+    with pytest.raises(CallNotStored, match="DelaySeconds"):
+        pay.apply_async([1], DelaySeconds="soon")
+
+
+for_the_broker = pytest.mark.parametrize(
+    ("driver", "name", "options"),
     [
-        ("MessageDeduplicationId", {"MessageDeduplicationId": "Lovelace"}),
-        ("x-delay", {"headers": {"x-delay": 5000}}),
-        ("x-deduplication-header", {"headers": {"x-deduplication-header": "Lovelace"}}),
-        ("BCC", {"headers": {"BCC": ["Lovelace"]}}),
-        ("message_attributes", {"message_attributes": {"name": "Lovelace"}}),
-        ("expiration", {"expiration": 5}),
-        ("DelaySeconds", {"DelaySeconds": "Lovelace"}),
-        ("max_length", {"queue": Queue("short", max_length=1)}),
+        ("sqs", "MessageDeduplicationId", {"MessageDeduplicationId": "7"}),
+        ("amqp", "x-deduplication-header", {"headers": {"x-deduplication-header": "7"}}),
+        ("amqp", "x-delay", {"headers": {"x-delay": 5000}}),
+        ("amqp", "BCC", {"headers": {"BCC": ["audit"]}}),
+        ("amqp", "expiration", {"expiration": 5}),
     ],
 )
-def test_an_ignored_option_is_named_once_for_each_task(durable, caplog, name, options):
-    class WithOptions(Task):
-        def apply_async(self, *args, **kwargs):
-            return super().apply_async(*args, **kwargs, **options)
-
-    durable.app.conf.task_routes = {"shop.route": options}
-    with counting_repeats():  # As in a worker.
-        for _ in range(2):
-            durable.task("shop.call")(book).apply_async([1], **options)
-            durable.task("shop.class", base=WithOptions)(book).delay(1)
-            durable.task("shop.route")(book).delay(1)
-    for source, line in zip(["call", "class", "route"], warnings(caplog), strict=True):
-        assert f"'shop.{source}' ignores the option {name}" in line
-    assert "Lovelace" not in caplog.text
 
 
-def test_options_that_work_are_not_named(durable, pay, caplog):
-    durable.configure(DURABLE=["shop.pay"])
-    pay.apply_async([1], expires=60, priority=3, MessageGroupId="a", DelaySeconds=0)
-    with durable.app.connection_for_write() as own:
-        pay.apply_async([1], connection=own, headers={"tenant": "a"})
-    durable.task("shop.plain")(book).apply_async([1], MessageDeduplicationId="a")
-    assert warnings(caplog) == []
+@pytest.fixture
+def queue(durable):
+    return f"{durable.shop.queue}.fifo"
+
+
+@for_the_broker
+def test_the_broker_gets_a_call_with_an_option_that_only_it_can_apply(
+    durable, pay, queue, monkeypatch, driver, name, options
+):
+    with monkeypatch.context() as patched:
+        patched.setattr(memory.Transport, "driver_type", driver)
+        pay.apply_async([1], queue=queue, **options)
+    durable.work()
+    [message] = durable.shop.take(queue)
+    assert message.headers["task"] == "shop.pay"
+    assert {**message.headers, **message.properties}[name]
+
+
+@for_the_broker
+def test_such_a_call_is_refused_if_it_also_needs_its_row(
+    durable, queue, monkeypatch, driver, name, options
+):
+    monkeypatch.setattr(memory.Transport, "driver_type", driver)
+    with pytest.raises(CallNotStored, match=name):
+        durable.task("shop.book", atomic=True)(book).apply_async([1], queue=queue, **options)
+    assert not OutboxMessage.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("driver", "options"),
+    [
+        ("redis", {"headers": {"x-delay": 5000}, "expiration": 5, "DelaySeconds": "soon"}),
+        ("sqs", {"MessageDeduplicationId": "7", "message_attributes": {"a": "b"}}),
+        ("amqp", {"MessageDeduplicationId": "7", "expires": 60}),
+    ],
+)
+def test_a_call_stays_durable_if_the_broker_would_not_act(pay, monkeypatch, driver, options):
+    monkeypatch.setattr(memory.Transport, "driver_type", driver)
+    pay.apply_async([1], **options)
+    assert OutboxMessage.objects.get().kind == Kind.DURABLE_TASK
