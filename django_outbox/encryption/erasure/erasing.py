@@ -277,6 +277,8 @@ def begin_anew(subject: SubjectLike) -> bool:
     :returns: True if the person got a new key. False if the person is unknown or is not erased, in
         which case nothing changes.
     :raises JournalError: If a restore has undone the erasure, and it has not been repeated yet.
+    :raises ImproperlyConfiguredOutbox: If ``OUTBOX`` has an ``ERASURE_TOPIC``, but lacks the key
+        ``BEGIN_ANEW_TOPIC``. The person stays erased.
     """
     person, has_new_key = Subject.of(subject), False
     for alias in subject_keys.searched_databases():
@@ -357,7 +359,7 @@ def _record(rows: list[SubjectKey], database: DatabaseAddress, report: Erasure) 
     except JournalError as error:
         # The erasure is committed, so raising would tell the caller the opposite of what happened.
         logger.error(
-            "%s Run outbox_erase --again before you restore a backup.",
+            "%s A restore would undo this erasure. Run outbox_erase --again before you restore a backup.",
             error,
             extra={"event": "erasure_not_journalled"},
         )

@@ -15,6 +15,7 @@ from django_outbox.encryption.erasure.restored_keys import erasing
 from django_outbox.encryption.erasure.rotation import pending_erasures
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.backups import KEYS, backup, problems, rewrap
@@ -267,7 +268,7 @@ def test_after_a_restore_the_checks_name_the_dump_of_the_keys(rings):
         run("outbox_keys", "status")
 
 
-def test_other_services_learn_in_order_that_a_person_came_back(outbox_settings, caplog):
+def test_other_services_learn_in_order_that_a_person_came_back(outbox_settings, settings):
     topics = ["privacy.erased", "privacy.back"]
     outbox_settings(ERASURE_TOPIC=topics[0], BEGIN_ANEW_TOPIC=topics[1], REQUIRE_EVENT_TYPES=True)
     ada = patient()
@@ -280,8 +281,12 @@ def test_other_services_learn_in_order_that_a_person_came_back(outbox_settings, 
         ):
             begin_anew(subject(ada))
         assert is_erased(subject(ada))
+        settings.OUTBOX = {"ERASURE_TOPIC": topics[0]}
+        with pytest.raises(ImproperlyConfiguredOutbox, match="BEGIN_ANEW_TOPIC"):
+            begin_anew(subject(ada))
+        assert is_erased(subject(ada))
         outbox_settings(ERASURE_TOPIC=topics[0], BEGIN_ANEW_TOPIC="")
-        begin_anew(subject(ada))
+        assert begin_anew(subject(ada))
     finally:
         for topic in topics:
             forget_event_type(topic, 1)
@@ -290,4 +295,3 @@ def test_other_services_learn_in_order_that_a_person_came_back(outbox_settings, 
     assert {(each.aggregate_type, each.payload["id"]) for each in sent} == {
         ("erasure", str(ada.uid))
     }
-    assert "BEGIN_ANEW_TOPIC" in caplog.text

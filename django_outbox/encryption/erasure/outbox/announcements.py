@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
+from django.conf import settings
+
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
-from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.producer import enqueue
-
-logger = get_logger("django_outbox.encryption")
 
 _SCHEMA = {
     "type": "object",
@@ -57,12 +57,11 @@ def send_begin_anew_event(subject: Subject, **kwargs: Any) -> None:
     """Enqueue an event on ``OUTBOX["BEGIN_ANEW_TOPIC"]`` (``subject_began_anew`` receiver)."""
     if topic := outbox_settings().begin_anew_topic:
         _send(topic, SubjectBeganAnewEvent, subject, None)
-    elif outbox_settings().erasure_topic:
-        logger.warning(
-            "An erased %s has come back, but other services still treat them as erased. Set"
-            ' OUTBOX["BEGIN_ANEW_TOPIC"] to tell them.',
-            subject.kind,
-            extra={"event": "begin_anew_not_announced"},
+    elif outbox_settings().erasure_topic and "BEGIN_ANEW_TOPIC" not in settings.OUTBOX:
+        raise ImproperlyConfiguredOutbox(
+            f"The erased {subject.kind} got no new key, because other services would still treat them"
+            " as erased. Set OUTBOX['BEGIN_ANEW_TOPIC'], and send that topic to the same services as"
+            " ERASURE_TOPIC. If they need not know, set it to ''."
         )
 
 
