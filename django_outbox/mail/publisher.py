@@ -205,7 +205,8 @@ class MailPublisher(InProcessPublisher):
             permanent = [address for address, answer in refused.items() if is_permanent(answer)]
             temporary = [address for address in refused if address not in permanent]
             copies = for_recipients(content, permanent), for_recipients(content, temporary)
-            _store_for_refused(message, *copies, codes_of(refused.values()))
+            if failure := _store_for_refused(message, *copies, codes_of(refused.values())):
+                return failure
         return _after_answer(message, mail, content, is_sent=refused is not None)
 
     def _connect(self, mailer: str) -> Connection:
@@ -233,19 +234,21 @@ def _after_answer(
         permanent = [address for address, status in refused.items() if status in PERMANENT]
         temporary = [address for address in refused if address not in permanent]
         copies = addressed_to(content, permanent), addressed_to(content, temporary)
-        _store_for_refused(message, *copies, ", ".join(sorted(set(refused.values()))))
+        answers = ", ".join(sorted(set(refused.values())))
+        if failure := _store_for_refused(message, *copies, answers):
+            return failure
     return receipt_after_return(message.id, mail, is_sent=is_sent)
 
 
 def _store_for_refused(
     message: Message, permanent: Sequence[Content], temporary: Sequence[Content], answers: str
-) -> None:
+) -> Receipt | None:
     """Store the copies of a partly accepted mail for the refused recipients, and log a warning.
 
     The other recipients thus get no second mail. Temporarily and permanently refused recipients have
     separate copies, so that only those for the latter are marked as dead if the server answers in
-    the same way again. If a database, encryption or size error prevents storing the copies, they
-    are lost, and the warning says so.
+    the same way again. If a database, encryption or size error prevents storing the copies, return
+    a receipt that marks the mail itself as dead.
     """
     __traceback_hide__ = True
     database = database_for(outbox_alias())
@@ -262,18 +265,22 @@ def _store_for_refused(
                     if rows.filter(is_marked(), message_id=message.id).exists():
                         erase_mail(rows.filter(message_id=copy_id))
 
-    outcome = "A copy for them was stored"
+    count = sum(len(copy["recipients"]) for copy in (*permanent, *temporary))
     try:
         with context(correlation_id=message.correlation_id, causation_id=str(message.id)):
             database.retrying(store)
     except (DatabaseError, EncryptionError, MessageTooLarge) as error:
-        outcome = f"They will not get the mail, because storing a copy raised {class_name(error)}"
-    count = sum(len(copy["recipients"]) for copy in (*permanent, *temporary))
+        reason = (
+            f"the mail was sent, except to {count} of its recipients ({answers}), and storing a copy"
+            f" for them raised {class_name(error)}. A requeue sends it to all recipients"
+        )
+        return Receipt(message.id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
     logger.warning(
-        "The mail server accepted the mail %s, but refused %d of its recipients (%s). %s.",
+        "The mail server accepted the mail %s, but refused %d of its recipients (%s). A copy for them"
+        " was stored, and is retried or marked as dead.",
         message.id,
         count,
         answers,
-        outcome,
         extra={"event": "recipients_refused", "message_id": str(message.id), "count": count},
     )
+    return None

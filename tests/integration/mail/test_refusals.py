@@ -7,6 +7,7 @@ import pytest
 from anymail.message import AnymailMessage
 from django.core import mail
 from django.core.mail import EmailMultiAlternatives
+from django.db import DataError
 from django.utils import timezone, translation
 
 from django_outbox.mail import find_mail
@@ -96,6 +97,19 @@ def test_an_entry_that_is_refused_for_good_is_a_dead_message(service):
     AnymailMessage(None, None, SHOP, [ADA, BOB], template_id=7, merge_data={}).send()
     relay()
     assert (statuses(ADA), statuses(BOB)) == (["published"], ["dead"])
+
+
+def test_a_mail_is_dead_if_the_copy_for_a_refused_recipient_cannot_be_stored(service, monkeypatch):
+    def fail(*args):
+        raise DataError
+
+    service.use("mandrill")
+    service.answer = mandrill
+    send(ADA, bcc=[BOB])
+    monkeypatch.setattr("django_outbox.mail.publisher.store_mail", fail)
+    relay()
+    assert (statuses(BOB), len(service.requests)) == (["dead"], 1)
+    assert "except to 1 of its recipients" in rows.get().last_error
 
 
 def mandrill(body):
