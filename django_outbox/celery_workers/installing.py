@@ -28,7 +28,7 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.spawning import copy_app, inherit, inherited, load_app
 from django_outbox.brokers.celery.state import uses_outbox
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
+from django_outbox.brokers.celery.wakeups.other_apps import refuse_second_app
 from django_outbox.celery_workers.shutdown import Shutdown, recognise_shutdowns
 from django_outbox.celery_workers.tracebacks import send_short_tracebacks
 from django_outbox.conf import (
@@ -101,13 +101,14 @@ def _exit_if_checks_fail() -> None:
 
 
 def _exit_if_refused(app: Any) -> None:
-    """Exit if the outbox is another project's, or if a consumer may have been renamed."""
+    """Exit if the outbox is another project's, or if a consumer may have been renamed or would get no events."""
     if not _serves_outbox(app) or settings_problems():
         return
     from django_outbox.databases import main_alias
     from django_outbox.operations.deploying import refuse_to_start
 
     try:
+        refuse_second_app(app)
         refuse_to_start(outbox_settings().databases or [main_alias()], has_consumers=True)
     except ImproperlyConfiguredOutbox as error:
         raise SystemExit(f"The worker does not start. {error}") from error
@@ -127,7 +128,6 @@ def _install(worker: Any) -> None:
     for blueprint, step in _bootsteps(app):
         app.steps[blueprint].add(f"{__package__}.{step}")
     if _is_in_project() and _serves_outbox(app):
-        signals.worker_ready.connect(warn_of_second_app)
         compat.when_spawning(app, partial(_reduce, app, _path_of(app)))
 
 

@@ -6,7 +6,6 @@ from celery import Celery, Task, signals
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups.other_apps import warn_of_second_app
 from django_outbox.celery_workers import installing, periodic
 from django_outbox.contrib.celery import ConsumerTask
 from tests.support.deliveries import book
@@ -117,16 +116,16 @@ def test_a_worker_imports_the_passes_before_its_pool_forks(tmp_path, no_forks):
         assert "django_outbox.celery_workers.passes.running" in project.run(code).split()
 
 
-def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):
+def test_the_worker_of_a_second_app_does_not_start_if_its_tasks_get_no_events(shop):
     shop.task(name="in_both")(book)
     second, steps = new_app(), {}
-    for name in ("in_both", "tally"):
-        second.task(base=ConsumerTask, name=name, topics=["order.*"], shared=False)(book)
+    options = {"base": ConsumerTask, "topics": ["order.*"], "shared": False}
+    second.task(name="in_both", **options)(book)
     for app in (shop.app, second):
-        worker = type("Worker", (), {"app": app})
         steps[app] = str(list(installing._bootsteps(app)))
-        warn_of_second_app(worker)
-    [warning] = logged(caplog, "tasks_of_other_app")
-    assert ": tally." in warning
+        installing._exit_if_refused(app)
+    second.task(name="tally", **options)(book)
+    with pytest.raises(SystemExit, match=r": tally\."):
+        installing._exit_if_refused(second)
     assert "KeepsWork" in steps[shop.app]
     assert "KeepsWork" not in steps[second]

@@ -1,4 +1,4 @@
-"""Warn about a second Celery app in the project, and about another project that uses the same queue.
+"""Refuse a second Celery app with consumers, and warn about another project that uses the same queue.
 
 The system checks see neither, so the workers report them. This module can be imported before Django
 has its settings.
@@ -13,6 +13,8 @@ from typing import Any, Final
 from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.parts import has_events_in_celery
 
 _PROJECT_HEADER: Final = "outbox_project"
 
@@ -52,19 +54,18 @@ def _warn_once(sender: str) -> None:
     )
 
 
-def warn_of_second_app(sender: Any, **kwargs: Any) -> None:
-    """Log the worker's tasks with ``topics`` that the project's app lacks. It receives ``worker_ready``."""
-    if not celery_app_path() or sender.app is project_app():
+def refuse_second_app(app: Any) -> None:
+    """Raise ``ImproperlyConfiguredOutbox`` if the app has tasks with ``topics`` that would get no events."""
+    if not celery_app_path() or app is project_app() or has_events_in_celery():
         return
+    from django_outbox.brokers.celery.task import ConsumerMixin
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
     served = {task.name for task in project_tasks().by_consumer.values()}
-    with_topics = {name for name, task in sender.app.tasks.items() if getattr(task, "topics", None)}
-    if unserved := with_topics - served:
-        logger.warning(
-            "These tasks have topics, but get no events unless a CeleryPublisher sends them: %s. They"
-            " do not belong to OUTBOX['CELERY']['APP'], which is %r. Move them to that app.",
-            ", ".join(sorted(unserved)),
-            celery_app_path(),
-            extra={"event": "tasks_of_other_app"},
+    consumers = {name: task for name, task in app.tasks.items() if isinstance(task, ConsumerMixin)}
+    if unserved := {name for name, task in consumers.items() if task.topics} - served:
+        raise ImproperlyConfiguredOutbox(
+            f"These tasks have topics, but would get no events: {', '.join(sorted(unserved))}. They do"
+            f" not belong to OUTBOX['CELERY']['APP'], which is {celery_app_path()!r}. Move them to that"
+            " app. If another service sends its events to them by name, remove their topics instead."
         )
