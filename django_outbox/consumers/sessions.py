@@ -1,7 +1,8 @@
 """Give each handler clean and working database sessions, although a worker keeps its connections open.
 
 A rollback does not release a lock that belongs to the session, and the handler's ``finally`` block
-cannot release it in an aborted transaction. A worker therefore ends its sessions after a failure.
+cannot release it in an aborted transaction. A worker therefore ends its sessions after a failure. It
+also does so if a handler has changed a role or a setting for the rest of its session on PostgreSQL.
 
 A connection that was opened before the handler began may be dead by the time of the handler's first
 query, so it is checked then.
@@ -24,6 +25,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.databases import compat
 from django_outbox.databases.connecting import end_session, may_have_ended
 from django_outbox.databases.features import is_in_this_process, uses_sql
+from django_outbox.databases.guarding import spoiled_sessions
 from django_outbox.databases.watchdog import is_watched
 from django_outbox.foundation.orm.tenancy import UnknownTenant
 from django_outbox.runtime.limits import running_in
@@ -34,7 +36,6 @@ from django_outbox.tenants import restoring_tenant
 #: works. A firewall can drop an idle connection without notifying either side.
 LONG_IDLE = 1.0
 
-_spoiled: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
 #: The connections that a running handler has not used yet, with the monotonic time at which it began.
 _unused: Final[WeakKeyDictionary[BaseDatabaseWrapper, float]] = WeakKeyDictionary()
 _wrapped: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
@@ -42,20 +43,20 @@ _wrapped: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
 
 def note_failure() -> None:
     """Note that a project's code or its transaction has failed in this thread's sessions."""
-    _spoiled.update(filter(uses_sql, connections.all(initialized_only=True)))
+    spoiled_sessions.update(filter(uses_sql, connections.all(initialized_only=True)))
 
 
 def end_spoiled_sessions() -> None:
-    """End the sessions that ``note_failure()`` has marked. Call this between two attempts.
+    """End the sessions that are marked as spoiled. Call this between two attempts.
 
     Only a worker does so. A view, a test or a handler that processes messages may have locks and
     cursors of its own.
     """
-    if not _spoiled or running_in(threading.get_ident()):
+    if not spoiled_sessions or running_in(threading.get_ident()):
         return
     own = connections.all(initialized_only=True)
-    spoiled = [connection for connection in own if connection in _spoiled]
-    _spoiled.difference_update(spoiled)
+    spoiled = [connection for connection in own if connection in spoiled_sessions]
+    spoiled_sessions.difference_update(spoiled)
     if is_in_command() or any(map(is_watched, own)):
         _end(filter(_is_idle, spoiled))
 

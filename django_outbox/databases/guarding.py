@@ -8,10 +8,11 @@ handler into ``asyncio.run()`` and ``sync_to_async()``, but not into an independ
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, Token
 from functools import cache
 from typing import Any, NamedTuple, NoReturn
+from weakref import WeakSet
 
 from django.apps import apps
 from django.conf import settings
@@ -21,7 +22,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, opened, set_to
 from django_outbox.databases.copying import check_copies
-from django_outbox.databases.statements import MySQLServer, committing_keyword, written_tables
+from django_outbox.databases.statements import (
+    MySQLServer,
+    changes_session,
+    committing_keyword,
+    written_tables,
+)
 from django_outbox.exceptions import UnsafeWrite
 
 
@@ -72,6 +78,15 @@ class TransactionGuard:
                 f"{keyword} was refused, because it would commit a part of the handler's transaction."
                 f" Replace it, for example TRUNCATE with DELETE. {self._way_out()}"
             )
+
+    def note_session_change(self, connection: BaseDatabaseWrapper, sql: str) -> None:
+        """Spoil the session if the handler gives it a role or a setting that later handlers would inherit."""
+        if connection is not self._connection or connection.vendor != "postgresql":
+            return
+        # A backend for tenants sets the search path for each cursor.
+        is_stock = type(connection).__module__.startswith("django.")
+        if changes_session(sql) and (is_stock or "search_path" not in sql):
+            spoiled_sessions.add(connection)
 
     def check_write(self, connection: BaseDatabaseWrapper, sql: str) -> None:
         """Refuse a write to the project's tables that the handler's transaction does not cover."""
@@ -141,6 +156,8 @@ _TEMPORARY_TABLES = {
 }
 #: The guards of the running handlers, the outermost first. A handler may process messages itself.
 _guards: ContextVar[tuple[TransactionGuard, ...]] = ContextVar("django_outbox_guards", default=())
+#: The connections whose sessions a worker must end before its next handler. See consumers/sessions.py.
+spoiled_sessions: WeakSet[BaseDatabaseWrapper] = WeakSet()
 _is_repeatable = ContextVar("django_outbox_is_repeatable", default=False)
 _suspended: ContextVar[TransactionGuard | None] = ContextVar(
     "django_outbox_suspended", default=None
@@ -169,6 +186,23 @@ def refuse_other_thread(database: Database) -> None:
         guard.check_thread(database.connection)
 
 
+def refusing_commits(
+    connection: BaseDatabaseWrapper, error_for: Callable[[str], Exception]
+) -> AbstractContextManager[object]:
+    """Return a block outside a handler in which a statement that would commit raises ``error_for(keyword)``."""
+    mysql = _mysql_server(connection)
+    if mysql is None:
+        return nullcontext()
+
+    def refuse(execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        __traceback_hide__ = True
+        if keyword := committing_keyword(_text_of(sql, connection), mysql):
+            raise error_for(keyword)
+        return execute(sql, *arguments)
+
+    return connection.execute_wrapper(refuse)
+
+
 def _watch(connection: BaseDatabaseWrapper) -> None:
     """Make the connection's statements pass the guards, unless they already do."""
     opened.wrap(connection, _guarded)
@@ -185,15 +219,18 @@ def _guarded(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
 def _check(connection: BaseDatabaseWrapper, sql: Any) -> None:
     __traceback_hide__ = True
     if guards := _guards.get():
-        text = sql if isinstance(sql, str) else _text_of(sql, connection)
+        text = _text_of(sql, connection)
         for guard in guards:
             guard.check_commit(connection, text)
+            guard.note_session_change(connection, text)
         if innermost := _guard_of_writes():
             innermost.check_write(connection, text)
 
 
 def _text_of(sql: Any, connection: BaseDatabaseWrapper) -> str:
-    """Return the text of a statement that is given as bytes, or composed with ``psycopg.sql``."""
+    """Return the text of a statement, which may be given as bytes, or composed with ``psycopg.sql``."""
+    if isinstance(sql, str):
+        return sql
     if isinstance(sql, bytes):
         return sql.decode(errors="replace")
     return str(sql.as_string(connection.connection)) if hasattr(sql, "as_string") else ""

@@ -69,6 +69,23 @@ def _statements(sql: str, mysql: MySQLServer | None) -> Iterator[list[str]]:
             words = []
 
 
+# Statements that change the session.
+
+_SESSION_SETTING: Final = re.compile(
+    r"""
+      (?:^|;) \s* SET \s+ (?!(?:LOCAL|TRANSACTION|CONSTRAINTS)\b)
+    | \bset_config \s* \( (?: [^()] | \([^()]*\) )* , \s* false \s* \)
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def changes_session(sql: str) -> bool:
+    """Return whether PostgreSQL may keep a setting of the SQL after the commit. A literal can mislead this."""
+    may_set = not sql.startswith(_ORDINARY) or ";" in sql or "set_config" in sql.lower()
+    return may_set and _SESSION_SETTING.search(sql) is not None
+
+
 # Statements that commit.
 
 #: Most statements are the ORM's, and need no further reading unless they are several.

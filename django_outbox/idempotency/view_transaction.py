@@ -21,6 +21,7 @@ from django.http.response import HttpResponseBase
 
 from django_outbox.databases import compat, database_for
 from django_outbox.databases.features import has_one_writer
+from django_outbox.databases.guarding import refusing_commits
 from django_outbox.exceptions import EffectUndone, TransactionMisused
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.idempotency import frameworks
@@ -31,9 +32,17 @@ logger = get_logger("django_outbox.consumers")
 
 _COMMITTED_EARLY = (
     "A statement in a view with @idempotent_request has committed its transaction early, so a part of"
-    " the request may have taken effect, and a retry repeats it. On MySQL and MariaDB, TRUNCATE, LOCK"
-    " TABLES, other DDL and some procedures do that. Remove that statement from the view."
+    " the request may have taken effect, and a retry repeats it. On MySQL and MariaDB, a procedure or"
+    " a prepared statement can do that. Remove that statement from the view."
 )
+
+
+def _would_commit(keyword: str) -> TransactionMisused:
+    return TransactionMisused(
+        f"{keyword} was refused, because it would commit a part of a view with @idempotent_request, and"
+        " a retry would repeat that part. Replace it, for example TRUNCATE with DELETE, or run it with"
+        " transaction.on_commit()."
+    )
 
 
 class ViewTransaction:
@@ -105,7 +114,7 @@ class ViewTransaction:
         else:
             self._before_view(self._request)
         try:
-            with self._writes.noticed():
+            with self._writes.noticed(), refusing_commits(self._connection, _would_commit):
                 yield
         except Exception:
             self._refuse_early_commit()

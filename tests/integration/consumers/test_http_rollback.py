@@ -248,3 +248,16 @@ def test_a_view_that_commits_early_fails_and_logs_the_cause(database, headers, e
     assert [each.event for each in caplog.records] == ["view_partly_committed"]
     assert take_entries() == []
     assert not StoredResponse.objects.exists()
+
+
+@on_mysql
+def test_a_statement_that_would_commit_a_part_of_the_view_is_refused(database):
+    @idempotent_request
+    def view(request):
+        LedgerEntry.objects.create(account="before", amount=1)
+        with connection.cursor() as cursor:
+            cursor.execute(f"TRUNCATE {Balance._meta.db_table}")
+
+    with pytest.raises(TransactionMisused):
+        view(RequestFactory().post("/", headers={"Idempotency-Key": str(uuid4())}))
+    assert take_entries() == []

@@ -129,6 +129,32 @@ def test_every_kind_of_failure_ends_the_session(other, ending):
 
 
 @on_postgresql
+@pytest.mark.parametrize(
+    ("sql", "keeps_session"),
+    [
+        ("SET app.tenant = 'north'", False),
+        ("SELECT 1; set session app.tenant to north", False),
+        ("SELECT set_config('app.tenant', lower('North'), false)", False),
+        ("SET LOCAL app.tenant = 'north'", True),
+        ("SELECT set_config('app.tenant', 'north', true), coalesce(NULL, false)", True),
+        ("SET CONSTRAINTS ALL IMMEDIATE", True),
+    ],
+)
+def test_a_handler_inherits_no_setting_from_the_previous_one(sql, keeps_session):
+    sessions_used, tenants = [], []
+
+    def handle():
+        sessions_used.append(ask("session"))
+        tenants.append(ask("SELECT current_setting('app.tenant', true)"))
+        ask(sql)
+
+    for _ in range(2):
+        assert in_worker(handle) == Ack(Processed.HANDLED)
+    assert not any(tenants)
+    assert (sessions_used[0] == sessions_used[1]) == keeps_session
+
+
+@on_postgresql
 def test_the_session_in_another_database_ends_too(other):
     name, connections["second"] = uuid4().hex, own_connection("default")
     with pytest.MonkeyPatch.context() as patch, closing(connections["second"]):
