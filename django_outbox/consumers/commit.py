@@ -106,7 +106,8 @@ def _log_failed_callback(consumer: str, messages: Sequence[Message], error: Base
         subject = f"the batch that starts with {first.id}"
     logger.error(
         "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
-        " ones after it are retried.\n%s",
+        " ones after it are retried, so do their work by hand. Work that must not be lost belongs in"
+        " an event or a task.\n%s",
         consumer,
         subject,
         first.topic,

@@ -748,7 +748,8 @@ def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:
     message_id = str(delivery.message.id) if delivery.message else ""
     logger.warning(
         "%s: an earlier attempt for message %s has not finished, because its worker died or its lease was"
-        " not renewed. In the second case, that handler may still be running.",
+        " not renewed. In the second case, that handler may still be running, so the message can run"
+        " twice at once. Look for a killed worker, or for a warning about its lease.",
         consumer,
         message_id,
         extra={"event": "attempt_interrupted", "consumer": consumer, "message_id": message_id},

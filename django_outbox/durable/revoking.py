@@ -79,7 +79,8 @@ def revoke_stored(task_ids: Any, *, terminate: bool) -> dict[str, float]:
 
 def _report(error: Exception) -> None:
     logger.warning(
-        "Stored calls could not be revoked (%s), so only the running workers will skip them.",
+        "Stored calls could not be revoked (%s), so only the running workers will skip them. They"
+        " can still run after a restart, so revoke them again.",
         class_name(error),
         extra={"event": "revoke_failed", "error": class_name(error)},
     )

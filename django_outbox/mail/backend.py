@@ -134,7 +134,8 @@ class EmailBackend(BaseEmailBackend):
             if not self.fail_silently or (is_joining and isinstance(error, DatabaseError)):
                 raise
             logger.warning(
-                "An e-mail was dropped, because storing it raised %s and fail_silently is set.",
+                "An e-mail was dropped, because storing it raised %s and fail_silently is set. It is not"
+                " retried. Remove fail_silently, so that the caller gets the error.",
                 class_name(error),
                 extra={"event": "mail_dropped", "topic": topic},
             )

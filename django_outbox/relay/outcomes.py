@@ -131,7 +131,8 @@ def write_through_outage(
         delay = retry_delay(attempt, DATABASE_BACKOFF)
         if monotonic() >= batch.lease_end or not pause(delay.total_seconds()):
             logger.error(
-                "%d messages could not be settled (%s). They will be published again.",
+                "%d messages could not be settled (%s). They will be published again, and inboxes skip"
+                " the duplicates. Check that the database is reachable and can write.",
                 len(batch),
                 reason,
                 extra={"event": "settle_failed", "count": len(batch)},

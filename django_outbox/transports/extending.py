@@ -65,13 +65,15 @@ class Extender:
                     self._extendable.extend(list(self._items))
         except SourceUnavailable as error:  # It may be over before the next fetch could report it.
             self._source.logger.warning(
-                "The deadlines of fetched messages were not extended, so they may be redelivered: %s",
+                "The deadlines of fetched messages were not extended, so they may be redelivered: %s."
+                " Check the connection to the broker.",
                 str(error),
                 extra={"event": "lease_not_renewed", "reason": str(error)},
             )
         except Exception as error:
             self._source.logger.error(
-                "%s.extend() raised %s, so messages may be redelivered while they are handled.",
+                "%s.extend() raised %s, so messages may be redelivered while they are handled. Fix"
+                " that method of the transport.",
                 type(self._source).__name__,
                 class_name(error),
                 extra={"event": "extend_failed", "error": class_name(error)},

@@ -97,7 +97,8 @@ class ReaderIntake(Intake[AmqpDelivery]):
     def _report_overtaken(self) -> None:
         logger.error(
             "RabbitMQ has returned a lost consumer's messages to the queue %r after later ones were"
-            " stored. Those events are handled too, but may be out of order.",
+            " stored. Those events are handled too, but may be out of order. Check the results of"
+            " the consumers that depend on it.",
             self.queue,
             extra={"event": "events_overtaken", "queue": self.queue},
         )

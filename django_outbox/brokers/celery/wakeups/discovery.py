@@ -70,7 +70,9 @@ def project_tasks() -> ProjectTasks:
     new_problems = {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
     for problem in sorted(new_problems):
         logger.error(
-            "Some Celery tasks get no events. %s", problem, extra={"event": "tasks_not_loaded"}
+            "Some Celery tasks get no events. %s Fix that, run migrate, and replay what they have missed.",
+            problem,
+            extra={"event": "tasks_not_loaded"},
         )
     current.task_count = len(tasks)
     _by_app[app] = current
