@@ -6,8 +6,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 from django.conf import settings as django_settings
@@ -211,13 +209,6 @@ def _identified_by(topic: str, pointer: str) -> tuple[str, ...]:
 
 def _sending() -> Iterator[checks.CheckMessage]:
     settings, alias = webhook_settings(), outbox_alias()
-    if find_spec("aiohttp") is None:
-        yield checks.Warning(
-            "A webhook publisher is configured, but aiohttp is not installed, so this environment cannot send"
-            " webhooks.",
-            hint="pip install aiohttp",
-            id="django_outbox_webhooks.W004",
-        )
     if alias in connections and (
         not uses_sql(connections[alias])
         or router.allow_migrate_model(alias, Endpoint)
@@ -229,12 +220,6 @@ def _sending() -> Iterator[checks.CheckMessage]:
             hint="Route the app django_outbox_webhooks like django_outbox. With django-tenants, list both in"
             " SHARED_APPS or both in TENANT_APPS.",
             id="django_outbox_webhooks.E004",
-        )
-    if settings.ca_file is not None and not Path(settings.ca_file).is_file():
-        yield checks.Warning(
-            f"OUTBOX_WEBHOOKS['CA_FILE'] is {settings.ca_file!r}, which is not a file.",
-            hint="Give the path of a PEM file, or leave the key out.",
-            id="django_outbox_webhooks.W005",
         )
     routes = conf.outbox_settings().routes
     if settings.health_events and not all(map(routes.route_for, TOPICS.values())):

@@ -404,13 +404,13 @@ def test_the_checks_find_what_would_keep_webhooks_from_being_sent(
         [],
         ["W003"],
     )
-    configure(CA_FILE="/no/such/file", ALLOW_HTTP=False, ALLOWED_NETWORKS=[])
+    configure(ALLOW_HTTP=False, ALLOWED_NETWORKS=[])
     outbox_settings(ROUTES=[("order.*", {})])
     settings.DATABASE_ROUTERS = [
         type("Router", (), {"allow_migrate": lambda _, db, app, **kw: app == "django_outbox"})()
     ]
     with event_types(with_tenant=True):
-        assert ids(check_sending()) == ["E003", "E004", "E005", "W002", "W005"]
+        assert ids(check_sending()) == ["E003", "E004", "E005", "W002"]
         assert check_address_policy() == []
 
 

@@ -11,6 +11,7 @@ import trustme
 from django.utils import timezone
 
 from django_outbox import webhooks
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, Endpoint
@@ -260,6 +261,15 @@ def test_https_verifies_the_certificate(database, configure, tmp_path):
         configure(CA_FILE=tmp_path / "ca.pem")
         retry_now()
     assert errors() == ["tls", "", "tls", "tls"]
+
+
+@pytest.mark.parametrize("content", [None, "no certificate"])
+def test_a_sender_does_not_start_with_an_unusable_ca_file(database, configure, tmp_path, content):
+    if content:
+        (tmp_path / "ca.pem").write_text(content)
+    configure(CA_FILE=tmp_path / "ca.pem")
+    with pytest.raises(ImproperlyConfiguredOutbox, match="CA_FILE"):
+        send()
 
 
 def test_only_the_configured_proxy_is_used(database, receiver, configure, monkeypatch):
