@@ -623,4 +623,4 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
         if encrypted_field_at(admin.model, path) and index_at(admin.model, path) is None:
             text = f"{name}.blind_search_fields names {path!r}, which has no blind index."
             hint = "Add a BlindIndexField, correct the index_name, or use decrypt_search_fields."
-            yield finding("W033", text, hint, type(admin))
+            yield finding("E037", text, hint, type(admin))

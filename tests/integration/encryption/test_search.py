@@ -389,7 +389,7 @@ def test_checks_report_fields_that_the_admin_cannot_search():
 
     assert list(checks._check_admin_class(MemberAdmin(Member, site))) == []
     ids = [each.id[-4:] for each in checks._check_admin_class(Wrong(Member, site))]
-    assert ids == ["E035", "W033", "W033"]
+    assert ids == ["E035", "E037", "E037"]
 
 
 def test_the_api_searches_plaintext_fields_blind_indexes_and_decrypted_values(client):
