@@ -31,6 +31,7 @@ _CHECKS: Final = (
     ("encryption.conversion.checks.check_plaintext", Tags.database),
     ("encryption.keys.checks.check_values", Tags.database),
     ("encryption.decryptors.checks.check_decryptors", Tags.models),
+    ("encryption.decryptors.checks.check_old_keys", Tags.database),
     ("encryption.decryptors.checks.check_unconverted", Tags.database),
     ("encryption.other_packages.checks.check_audit_trails", Tags.security),
     ("encryption.other_packages.query_caches.check_query_caches", Tags.security),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,7 @@ from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.checks import finding
 from django_outbox.encryption.decryptors import FernetDecryptor
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
-from django_outbox.encryption.exceptions import EncryptionSettingsError
+from django_outbox.encryption.exceptions import EncryptionError, EncryptionSettingsError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards import uniqueness
 from django_outbox.encryption.guards.queries import label_of
@@ -21,28 +21,49 @@ from django_outbox.foundation.orm.tables import is_configured
 
 
 def check_decryptors(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Report problems of fields that use ``previously=`` to read another library's ciphertext."""
-    return [each for field in encrypted_fields() if field.previously for each in _check(field)]
+    """Report unique fields that use ``previously=`` to read another library's ciphertext."""
+    text = "cannot be unique yet, because the other library's values are not in its blind index."
+    hint = (
+        "Run outbox_reencrypt, then remove previously=… from the field, and only then make the"
+        " blind index unique."
+    )
+    return [
+        finding("E060", f"{label_of(field)} {text}", hint, field)
+        for field in encrypted_fields()
+        if field.previously and uniqueness.rules_with(field)
+    ]
 
 
-def _check(field: EncryptedField) -> Iterator[CheckMessage]:
-    label = label_of(field)
-    finish = "Run outbox_reencrypt, then remove previously=… from the field"
-    if uniqueness.rules_with(field):
-        text = (
-            f"{label} cannot be unique yet, because the other library's values are not in its"
-            " blind index."
-        )
-        yield finding("E060", text, f"{finish}, and only then make the blind index unique.", field)
-    for decryptor in field.previously:
-        try:
+def check_old_keys(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
+    """Report columns that contain another library's ciphertext, if that library's key is unusable.
+
+    This check runs only with ``check --database`` and ``migrate``.
+    """
+    fields = [field for field in encrypted_fields() if field.previously]
+    if not (databases and fields):
+        return []
+    try:
+        conf.keyring()
+    except EncryptionError:
+        return []  # A process that only migrates may have no keys at all.
+    hint = "The other library's values cannot be read until you fix this."
+    return [
+        finding("E061", f"{label_of(field)} ({alias}): {problem}", hint, field)
+        for field in fields
+        if (problem := _key_problem(field))
+        for alias in filter(is_configured, databases)
+        if _has_foreign_values(field, alias)
+    ]
+
+
+def _key_problem(field: EncryptedField) -> str | None:
+    try:
+        for decryptor in field.previously:
             if isinstance(decryptor, FernetDecryptor):
                 decryptor.fernet()
-        except EncryptionSettingsError as error:
-            hint = "The other library's values cannot be read until you fix this."
-            yield finding("W061", f"{label}: {error}", hint, field)
-    text = f"{label} may still contain values of another library, so lookups are refused."
-    yield finding("W060", text, f"{finish}.", field)
+    except EncryptionSettingsError as error:
+        return str(error)
+    return None
 
 
 def check_unconverted(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

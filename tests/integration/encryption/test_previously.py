@@ -10,6 +10,7 @@ import pytest
 from django.core import checks, serializers
 from django.core.exceptions import FieldError
 from django.core.management import CommandError, call_command
+from django.test import override_settings
 
 from django_outbox.encryption import EncryptedTextField, Undecryptable, rotation, stored_values
 from django_outbox.encryption.decryptors import EncryptedModelFields, FernetEncryptedFields
@@ -185,17 +186,31 @@ def test_system_checks_report_each_stage_of_the_move_from_another_library(
 ):
     models = {"tags": [checks.Tags.models]}
     database = {"tags": [checks.Tags.database], "databases": ["default"]}
-    assert check_ids(**models) == {"W060"}
+    assert check_ids(**models) == set()
     assert "E062" not in check_ids(**database)
     previously(Customer, "surname")
     assert "E062" in check_ids(**database)
     with pytest.raises(PlaintextFound):
         Customer.objects.get()
     previously(Customer, "tax_id", EncryptedModelFields())
-    settings.FIELD_ENCRYPTION_KEY = "too short"
-    assert check_ids(**models) == {"W060", "W061", "E060"}
+    assert check_ids(**models) == {"E060"}
     with pytest.raises(FieldError):
         Customer.objects.create(tax_id="1")
+
+
+@pytest.mark.parametrize("key", [None, "too short"])
+def test_an_unusable_old_key_is_an_error_only_while_values_need_it(row, settings, key):
+    def is_refused():
+        return "E061" in check_ids(tags=[checks.Tags.database], databases=["default"])
+
+    assert not is_refused()
+    settings.FIELD_ENCRYPTION_KEY = key
+    assert is_refused()
+    assert "E061" not in check_ids()  # An image is built without keys.
+    with override_settings(OUTBOX_ENCRYPTION={}):
+        assert not is_refused()
+    Customer.objects.update(surname="Lovelace")
+    assert not is_refused()
 
 
 @pytest.mark.parametrize("wrong", [EncryptedModelFields(), [EncryptedModelFields], ["key"]])
