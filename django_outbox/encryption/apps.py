@@ -13,7 +13,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import hooks
 from django_outbox.encryption.query_caches import exclude_from_query_caches
-from django_outbox.encryption.subjects import topic_subjects
 from django_outbox.foundation.libraries.secret_settings import check_secrets, mask_secrets
 from django_outbox.foundation.migrating.receiver import install as install_migration_rules
 from django_outbox.foundation.startup.lazy import on_use
@@ -101,7 +100,7 @@ def _has_subject_fields() -> bool:
 
 
 def _check_subjects(**kwargs: Any) -> list[CheckMessage]:
-    if not (topic_subjects or _has_subject_fields()):
+    if not _has_subject_fields():
         return []
     from django_outbox.encryption.erasure.checks import check_subjects
 

@@ -92,9 +92,8 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
         if getattr(settings.providers[name], "local", False):
             found += _check_ring(name, rings)
     found += _check_topic_keys(local=True)
-    columns = [column for model in apps.get_models() for column in model._meta.local_fields]
-    for name, kind in ((conf.DEFAULT, EncryptedField), (conf.INDEX, BlindIndexField)):
-        if name not in settings.providers and any(isinstance(each, kind) for each in columns):
+    for name in _keyrings_of_models():
+        if name not in settings.providers:
             text = f'OUTBOX_ENCRYPTION["KEYRINGS"]["{name}"] is not set, but models need it.'
             hint = (
                 f"{_GENERATE}. Put it into the variable {conf.VARIABLES[name]}, and set"
@@ -107,6 +106,17 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
         hint = "Run outbox_reencrypt, then remove the field from ALLOW_PLAINTEXT."
         found.append(finding("W004", text, hint))
     return found
+
+
+def _keyrings_of_models() -> Iterator[str]:
+    columns = [column for model in apps.get_models() for column in model._meta.local_fields]
+    encrypted = [each for each in columns if isinstance(each, EncryptedField)]
+    if encrypted:
+        yield conf.DEFAULT
+    if any(isinstance(each, BlindIndexField) for each in columns):
+        yield conf.INDEX
+    if any(each.subject for each in encrypted):
+        yield conf.SUBJECTS
 
 
 def check_fingerprints(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

@@ -16,7 +16,6 @@ from django_outbox.encryption.checks import finding
 from django_outbox.encryption.erasure import ids, journal, leftovers, restores
 from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.columns import subject_fields
-from django_outbox.encryption.erasure.erasing import declared_kinds
 from django_outbox.encryption.erasure.owners import unique_groups
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
@@ -33,24 +32,10 @@ _RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'
 
 
 def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check each field's ``subject`` option, and the settings that per-person keys need."""
+    """Check each field's ``subject`` option, and that an id stands for one person."""
     found = [message for field in subject_fields() for message in _check_field(field)]
     if not any(each.is_serious() for each in found):
         found += _check_kinds()
-    if conf.settings_problems() or not declared_kinds():
-        return found
-    if not conf.has_subjects_keyring():
-        text = 'The keyring "subjects" is not set, but a subject is declared.'
-        hint = (
-            "Generate a key with: manage.py outbox_keys generate --ring subjects. Put it into the"
-            f' variable {conf.VARIABLES[conf.SUBJECTS]}, and set OUTBOX_ENCRYPTION["KEYRINGS_FROM_ENV"]'
-            " to True."
-        )
-        found.append(finding("W084", text, hint))
-    if conf.encryption_settings().erasure_journal is None:
-        text = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] is not set, so nobody can be erased.'
-        hint = "Set it to an alias in STORAGES whose files are not restored with the database."
-        found.append(finding("W085", text, hint))
     return found
 
 

@@ -9,6 +9,7 @@ from django.db import models
 from django.test.utils import isolate_apps
 
 from django_outbox.encryption import EncryptedCharField, EncryptedTextField, compat
+from django_outbox.encryption.checks import check_keyrings
 from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.erasure import checks as subject_checks
 from django_outbox.encryption.erasure.outbox import checks as outbox_checks
@@ -58,10 +59,17 @@ def test_the_subject_is_validated_and_written_to_migrations():
         EncryptedTextField(subject="customer_uid")
 
 
-def test_subjects_need_a_keyring_and_a_journal(clinic_app, rings, settings):
-    assert subject_checks.check_subjects() == []
-    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": entry("a")}}
-    assert ids(subject_checks.check_subjects()) == ["W084", "W085"]
+def test_a_model_with_a_subject_needs_the_keyring_of_subjects(clinic_app, rings, settings):
+    assert check_keyrings() == []
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": entry("a"), "index": entry("i1")}}
+    [warning] = check_keyrings()
+    assert warning.id == "django_outbox_encryption.W001"
+    assert "OUTBOX_SUBJECTS_KEYRING" in warning.hint
+
+
+def test_a_receiver_can_share_event_types_with_a_subject_without_erasing(topics, settings):
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": entry("a"), "index": entry("i1")}}
+    assert check_keyrings() + subject_checks.check_subjects() == []
 
 
 def test_keys_must_be_in_the_database_of_the_values(clinic_app, topics, settings):
