@@ -119,7 +119,6 @@ def _check_journal(databases: Sequence[str]) -> list[CheckMessage]:
         entries = [each for each in journal.entries() if is_checked(each.tenant)]
         own, foreign = restores.undone(entries)
         living = [each for each in own if each.is_living] or _with_data(own)
-        unknown = [each for each in own if not each.is_living and each not in living]
         unrecorded = _count_unrecorded(entries, databases)
     except JournalError as error:
         return [finding("E087", str(error), "Without the journal, a restore may go unnoticed.")]
@@ -141,12 +140,6 @@ def _check_journal(databases: Sequence[str]) -> list[CheckMessage]:
         )
         hint = f"{_AGAIN}. If migrations are pending, first run: manage.py migrate --skip-checks"
         found.append(finding("E086", text, hint))
-    if unknown:
-        text = (
-            f"The journal has {len(unknown):,} erasures that the database does not know, so data"
-            " could be stored for these persons again."
-        )
-        found.append(finding("W088", text, _AGAIN))
     if foreign:
         text = (
             f"The journal has {len(foreign):,} erasures that another database has written, such as"
@@ -176,8 +169,8 @@ def _with_data(undone: list[restores.Undone]) -> list[restores.Undone]:
     """Return those of the erasures whose person has data in the database, although not that key.
 
     A restored backup can hold such a person's values, if they were saved before the field had a
-    ``subject``. That is an error. The other erasures are only a warning, because a new database,
-    such as a test database, has no record of any erasure.
+    ``subject``. That is an error. The other erasures are none, because a new database, such as a test
+    database, has no record of any erasure. ``refuse_lost()`` keeps data of those persons out.
     """
     try:
         return list(filter(restores.has_restored_data, undone))

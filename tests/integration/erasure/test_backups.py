@@ -106,10 +106,10 @@ def test_a_check_fails_after_a_restore_until_the_journal_is_applied(rings):
     erase(subject(ada))
     assert problems() == []
     restore()
-    assert problems() == ["E086", "W088"]
+    assert problems() == ["E086"]
     assert list(rewrap().failures) == [SubjectKey.objects.get(subject=subject(ada)).pk]
     run("outbox_erase", "--again", "--dry-run")
-    assert problems() == ["E086", "W088"]
+    assert problems() == ["E086"]
     run("outbox_erase", "--again")
     assert problems() == []
     assert (stored(ada, "email"), Patient.objects.get(email="bob@example.com")) == ("ob1.x", bob)

@@ -149,7 +149,7 @@ def test_damaged_files_do_not_stop_the_other_erasures(tmp_path, content):
         if subject(known[1]) not in file.read_text():
             file.write_bytes(content)
     restore()
-    assert problems() == ["E086", "W088"]
+    assert problems() == ["E086"]
     assert run("outbox_erase", "--again").count("damaged") == 2
     assert names() == ["", "", "Dan"]
     assert run("outbox_erase", "--again").count("damaged") == 1  # The other one is repaired.
