@@ -69,12 +69,13 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
 
 
 def _check_kinds() -> Iterator[CheckMessage]:
-    """Warn about models in which an id may stand for several persons, which ``erase()`` refuses."""
+    """Report models in which an id may stand for several persons, which ``erase()`` refuses."""
     for kind in sorted({each.subject[0] for each in subject_fields()}):
         fields = [each for each in subject_fields() if each.subject[0] == kind]
-        for field, text in ids.conflicts(fields):
+        # An erasure leaves out views, and an unmanaged model may be one.
+        for field, text in ids.conflicts([each for each in fields if each.model._meta.managed]):
             text = f"{label_of(field)} {text} Nobody of this kind can be erased."
-            yield finding("W095", text, ids.USE_ONE_ID, field)
+            yield finding("E095", text, ids.USE_ONE_ID, field)
         columns = dict.fromkeys(map(subject_column, filter(ids.generates_ids, fields)))
         for column in () if any(map(_is_unique, columns)) else columns:
             text = (

@@ -21,14 +21,14 @@ from tests.support.databases import on_every_database, on_mysql, on_postgresql_a
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
 
-def warnings():
+def findings():
     return [each.id.rpartition(".")[2] for each in check_subjects()]
 
 
 @on_every_database
 def test_rows_that_share_a_generated_id_are_not_erased_together(define):
     member = define("Member", uid=models.UUIDField(default=uuid4), text=text_of("uid"))
-    assert warnings() == ["W096"]
+    assert findings() == ["W096"]
     ada = member.objects.create(text="Ada")
     member.objects.create(uid=ada.uid, text="Bob")
     refused(("member", ada.uid), r"clinic\.Member\.uid")
@@ -45,11 +45,11 @@ def test_rows_that_refer_to_a_person_may_share_the_id(define):
     note = define("Note", uid=models.UUIDField(default=uuid4), text=text_of("uid", "patient"))
     ada = patient()
     note.objects.bulk_create(note(uid=ada.uid, text="Ada") for _ in range(2))
-    assert warnings() == []
+    assert findings() == []
     assert erase(subject(ada)).erased["clinic.Note.text"] == 2
 
 
-@pytest.mark.parametrize(("to_field", "expected"), [(None, ["W095"]), ("number", [])])
+@pytest.mark.parametrize(("to_field", "expected"), [(None, ["E095"]), ("number", [])])
 def test_a_foreign_key_must_hold_the_id_that_the_persons_row_uses(define, to_field, expected):
     member = define(
         "Member",
@@ -63,7 +63,7 @@ def test_a_foreign_key_must_hold_the_id_that_the_persons_row_uses(define, to_fie
     for pk, name in enumerate(["Ada", "Bob"], 1):
         row = member.objects.create(pk=pk, number=pk + 1, text=name)
         order.objects.create(member=row, text=name)
-    assert warnings() == expected
+    assert findings() == expected
     if expected:
         refused("member:2", r"clinic\.Member\.id")
         with pytest.raises(InvalidSubject):
