@@ -107,10 +107,7 @@ def plaintext_warning(
     is_allowed = field.previously or conf.allows_plaintext(field.seal_context)
     if is_allowed or not _has_plaintext(column, location.alias):
         return None
-    text = (
-        f"{label_of(field)} ({location}) contains plaintext, which cannot be read and which"
-        " lookups do not find."
-    )
+    text = f"{label_of(field)} ({location}) contains plaintext, which cannot be read or looked up."
     hint = (
         f'List "{field.seal_context}" in {_SETTING} while any process has the plain field,'
         f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. If a pending"
