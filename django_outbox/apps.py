@@ -244,6 +244,7 @@ def _connect_encryption() -> None:
     shards.repeatable = on_use("databases.guarding.repeatable")
     hooks.messaging.uses_broker = on_use("operations.receivers.uses_broker")
     hooks.messaging.sends_to_others = on_use("operations.receivers.sends_to_others")
+    hooks.messaging.topics = on_use("event_types.registry.registered_topics")
     hooks.sources.add_finder(on_use("operations.personal_data.reencryption.sources"))
     hooks.sources.add_finder(on_use("idempotency.reencryption.sources"))
     hooks.sources.add_finder(on_use("operations.personal_data.answer_reencryption.sources"))

@@ -56,6 +56,8 @@ class _Messaging:
 
     uses_broker: Callable[[], bool] = bool
     sends_to_others: Callable[[], bool] = bool
+    #: Returns the topics that have an event type.
+    topics: Callable[[], Iterable[str]] = tuple
 
 
 messaging = _Messaging()

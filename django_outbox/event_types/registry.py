@@ -197,6 +197,11 @@ def latest_version(topic: str) -> int | None:
     return _latest.get(topic)
 
 
+def registered_topics() -> list[str]:
+    """Return the topics that have an event type, in alphabetical order."""
+    return sorted(_latest)
+
+
 def all_event_types() -> list[EventType]:
     """Return all registered event types, ordered by topic and version."""
     return [_registered[key] for key in sorted(_registered)]

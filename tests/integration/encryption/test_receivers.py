@@ -1,4 +1,4 @@
-"""``migrate`` refuses a new primary key that a receiver of exported keys has not been given."""
+"""A receiver of exported keys gets keys that work, and no event with a key that it lacks."""
 
 from __future__ import annotations
 
@@ -145,3 +145,22 @@ def test_a_topic_whose_key_can_no_longer_be_exported_is_not_waited_for(rings, de
     assert refused()
     declare(subject=("customer", "/uid"))
     migrate()
+
+
+@pytest.mark.parametrize(
+    "topic",
+    ["parcel.snet", "parcel.sant", "parcel.sen", "parcels.sent", "Parcel_Sent", "parcel.*"],
+)
+def test_the_key_of_a_misspelt_topic_is_not_exported(declare, topic):
+    declare()
+    with pytest.raises(CommandError, match=f"{TOPIC}|pattern"):
+        export("a", topic=topic)
+    assert ExportedKey.objects.get().topic == TOPIC
+
+
+@pytest.mark.parametrize("topic", ["parcel.resent", "parcel.sent2"])
+def test_a_key_can_be_exported_before_its_event_type_is_deployed(declare, topic, capsys):
+    declare()
+    export("a", topic=topic)
+    assert ExportedKey.objects.filter(topic=topic).exists()
+    assert "no event type" in capsys.readouterr().err

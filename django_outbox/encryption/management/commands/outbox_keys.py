@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from argparse import ArgumentParser
 from collections.abc import Collection
@@ -15,7 +16,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import close_old_connections
 
-from django_outbox.encryption import conf, jwe, rotation
+from django_outbox.encryption import conf, hooks, jwe, rotation
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import dumps
 from django_outbox.encryption.keys import receivers
@@ -237,8 +238,10 @@ class Command(StrictCommand):
     def export(self, topic: str, kid: str | None, recipient: str) -> None:
         """Print the topic's key for another service, and record the recipient if one is given.
 
-        Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys.
+        Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys, or if
+        the topic is misspelt.
         """
+        self.check_topic(topic)
         if has_persons_keys(topic):
             raise CommandError(
                 f"The personal fields of {topic!r} are encrypted with the keys of persons, which"
@@ -252,6 +255,25 @@ class Command(StrictCommand):
                 ExportedKey.objects.get_or_create(topic=topic, recipient=recipient, kid=jwk["kid"])
             action.count = 1
         self.stdout.write(json.dumps(jwk))
+
+    def check_topic(self, topic: str) -> None:
+        """Raise ``CommandError`` if the topic is a pattern, or a misspelling of an event type's.
+
+        Other unknown topics pass, because a receiver needs the key before the event type is deployed.
+        """
+        if "*" in topic or "#" in topic:
+            raise CommandError("Each topic has its own key, so --topic cannot be a pattern.")
+        known = list(hooks.messaging.topics())
+        if not known or topic in known:
+            return
+        problem = f"{topic!r} has no event type, so no event is encrypted with its key"
+        for each in known:
+            if _is_misspelling(topic, each):
+                raise CommandError(
+                    f"{problem}. Did you mean {each!r}? If the topic is new, run this command with"
+                    " the code that declares it."
+                )
+        self.stderr.write(f"{problem} yet. If the topic is not new, check its name.")
 
     def forget(self, topic: str, recipient: str) -> None:
         """Delete the record of the exports to a service, or raise ``CommandError`` if there is none."""
@@ -330,6 +352,18 @@ class Command(StrictCommand):
             " outbox_keys status then finds no value that uses the key, destroy every copy of the"
             f" key:\n{entry_of(tombstone)}"
         )
+
+
+def _is_misspelling(given: str, known: str) -> bool:
+    """Return whether two topics differ only in case, separators and one slip in their letters."""
+    if re.findall(r"\d+", given) != re.findall(r"\d+", known):
+        return False  # For example, order.v2 follows order.v1.
+    one, other = (re.sub(r"[\W_]", "", each.lower()) for each in (given, known))
+    while one and one[:1] == other[:1]:
+        one = one[1:]
+        other = other[1:]
+    is_swap = one[:2] == other[:2][::-1] and one[2:] == other[2:]
+    return is_swap or one[1:] in (other, other[1:]) or one == other[1:]
 
 
 def _own_kms(ring: str) -> str | None:
