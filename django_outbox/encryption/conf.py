@@ -263,7 +263,7 @@ def reload_keyrings() -> None:
         if each.keys is not None
     }
     for name, loaded in keyrings.items():
-        _keyrings[name].replace(_with_reloading(name, loaded))
+        _keyrings[name].replace(_with_reloading(name, loaded, _keyrings[name].keys))
     for topic, keys in topics.items():
         _topic_keys[topic].replace(keys)
     _forget_keys()
@@ -311,12 +311,19 @@ def _next_keyring(name: str, old: Keyring | None) -> Keyring:
                 kid=key.kid,
                 place=name,
             )
-    return old if old is not None and old.keys == loaded.keys else _with_reloading(name, loaded)
+    if old is not None and old.keys == loaded.keys:
+        return old
+    return _with_reloading(name, loaded, old)
 
 
-def _with_reloading(name: str, original: Keyring) -> Keyring:
-    """Return a copy of the keyring that reloads its keys when asked for an unknown key id."""
-    return replace(original, latest=partial(_latest, name))
+def _with_reloading(name: str, loaded: Keyring, old: Keyring | None) -> Keyring:
+    """Return a copy of the keyring that reloads for an unknown key id, and succeeds ``old``."""
+    former = () if old is None else (*old.former_primaries, old.primary.kid)
+    return replace(
+        loaded,
+        latest=partial(_latest, name),
+        former_primaries=tuple(kid for kid in former if kid != loaded.primary.kid),
+    )
 
 
 def _latest(name: str, kid: str) -> Keyring:

@@ -121,10 +121,21 @@ def mark_as_erased(event_type: EventType, payload: Any, message_id: UUID, using:
                 " leave the field out. Only if the person has come back, call begin_anew() first.",
                 place=event_type.topic,
             )
-        default_keyring = keyring()
-        verify_for_writing(default_keyring, using)
+        ring = _keyring_for(event_type.topic, using)
         binding = field.binding(event_type.topic, message_id)
-        field.replace(wrap(erased_member(keyring=default_keyring, **binding)))
+        field.replace(wrap(erased_member(keyring=ring, **binding)))
+
+
+def _keyring_for(topic: str, using: str) -> Keyring:
+    """Return the verified keyring whose primary key encrypts the topic's new events."""
+    ring = keyring()
+    verify_for_writing(ring, using)
+    if not ring.former_primaries:
+        return ring
+    # Only a process whose primary key has changed loads this module.
+    from django_outbox.encryption.keys.receivers import shared_keyring
+
+    return shared_keyring(ring, topic, using)
 
 
 def encrypt_fields(
@@ -145,9 +156,7 @@ def encrypt_fields(
     if key is not None and event_type.subject is not None and event_type.subject.has_own_key:
         encrypt = partial(seal_member_for_subject, key_id=key.key_id, secret=key.secret)
     else:
-        default_keyring = keyring()
-        verify_for_writing(default_keyring, using)
-        encrypt = partial(seal_member, keyring=default_keyring)
+        encrypt = partial(seal_member, keyring=_keyring_for(event_type.topic, using))
     for field in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
         token = encrypt(_compact_json(field.value), **field.binding(event_type.topic, message_id))
         field.replace(wrap(token))

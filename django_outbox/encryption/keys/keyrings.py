@@ -165,6 +165,8 @@ class Keyring:
     #: A function that is called with an unknown key id. It returns the latest version of this
     #: keyring, which may contain that key.
     latest: Callable[[str], Keyring] | None = field(default=None, repr=False)
+    #: The ids of the keys that were primary in this process before a reload, oldest first.
+    former_primaries: tuple[str, ...] = field(default=(), repr=False)
 
     @classmethod
     def of(cls, name: str, keys: Iterable[Key]) -> Keyring:

@@ -1,6 +1,7 @@
-"""Keep ``migrate`` from introducing a primary key that a receiver of exported keys has not been given.
+"""Keep a new primary key from encrypting the events of a receiver that has not been given it.
 
-A *receiver* is a service that was named in ``outbox_keys export --for``.
+A *receiver* is a service that was named in ``outbox_keys export --for``. ``migrate`` refuses such a key.
+A process that reloads its keyring runs no ``migrate``, so it keeps the former key for these events.
 """
 
 from __future__ import annotations
@@ -8,19 +9,30 @@ from __future__ import annotations
 import shlex
 import sys
 from collections import defaultdict
+from dataclasses import replace
+from math import inf
+from time import monotonic
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import DatabaseError
+from django.db import DatabaseError, router
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.keys.fingerprints import known_fingerprints
+from django_outbox.encryption.keys.fingerprints import KNOWN_FOR, known_fingerprints
+from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.encryption.scanning.survey import Inspectable, locations_of, survey
 from django_outbox.encryption.subjects import has_persons_keys
-from django_outbox.foundation.orm.tables import has_table
+from django_outbox.foundation.libraries.loggers import lasting_logger
+from django_outbox.foundation.orm.tables import has_table, is_configured
 from django_outbox.foundation.orm.tenancy import confined_tenant
+
+logger = lasting_logger("django_outbox.encryption")
+
+#: For each keyring, topic and database, the keyring that encrypts the events, and until when.
+_chosen: dict[tuple[Keyring, str, str], tuple[Keyring, float]] = {}
+conf.on_change.append(_chosen.clear)
 
 
 def refuse_unshared_key(*, using: str, **kwargs: Any) -> None:
@@ -122,6 +134,54 @@ def _remedy(kid: str, behind: list[tuple[str, str]]) -> str:
 
 def _command(*words: str) -> str:
     return f"  manage.py outbox_keys {shlex.join(words)}"
+
+
+def shared_keyring(ring: Keyring, topic: str, using: str) -> Keyring:
+    """Return the reloaded keyring, with its former primary key while a receiver of the topic needs that.
+
+    Refusing the event instead would fail the transaction that enqueues it.
+    """
+    previous, expires_at = _chosen.get((ring, topic, using), (ring, -inf))
+    if monotonic() < expires_at:
+        return previous
+    key = _shared_key(ring, topic, using)
+    if key is ring.primary:
+        _chosen[ring, topic, using] = ring, inf
+        return ring
+    if key is not previous.primary:
+        logger.warning(
+            "Events of %r keep the key %r, because a service has not been given the new primary key"
+            " %r. To see which, run: manage.py outbox_keys status",
+            topic,
+            key.kid,
+            ring.primary.kid,
+            extra={"event": "keys_reload_failed", "keyring": ring.name},
+        )
+    held = replace(ring, primary=key)
+    # Destroying a key waits only until every process has read the fingerprints again.
+    _chosen[ring, topic, using] = held, monotonic() + KNOWN_FOR
+    return held
+
+
+def _shared_key(ring: Keyring, topic: str, using: str) -> Key:
+    """Return the latest of this process's primary keys that has left no receiver of the topic behind."""
+    home = router.db_for_write(ExportedKey)
+    if not (is_configured(home) and has_table(ExportedKey, home)):
+        return ring.primary
+    holders = defaultdict[str, set[str]](set)
+    for export in ExportedKey.objects.using(home).filter(topic=topic):
+        holders[export.kid].add(export.recipient.lower())
+    if not holders:
+        return ring.primary
+    usable = {key.kid for key in ring.active}
+    for (name, kid), row in known_fingerprints(using).items():
+        if name == ring.name and row.destroyed_at is not None:
+            usable.discard(kid)
+    chosen, *later = [*(kid for kid in ring.former_primaries if kid in usable), ring.primary.kid]
+    for kid in later:
+        if holders[chosen] <= holders[kid]:
+            chosen = kid
+    return ring.keys[chosen]
 
 
 def forget(receiver: str, topic: str) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -11,14 +12,15 @@ from django.db import transaction
 from django.db.models.functions import Now
 
 from django_outbox import enqueue
-from django_outbox.encryption import keyring
+from django_outbox.encryption import jwe, keyring, reload_keyrings
+from django_outbox.encryption.keys import receivers, reloading
 from django_outbox.encryption.keys.fingerprints import mark_destroyed, record_after_migrate
 from django_outbox.encryption.keys.receivers import refuse_unshared_key
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
 from tests.encryptionapp.models import Customer
-from tests.integration.encryption.conftest import entry
+from tests.integration.encryption.conftest import entry, stored
 from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 
@@ -164,3 +166,70 @@ def test_a_key_can_be_exported_before_its_event_type_is_deployed(declare, topic,
     export("a", topic=topic)
     assert ExportedKey.objects.filter(topic=topic).exists()
     assert "no event type" in capsys.readouterr().err
+
+
+@pytest.fixture
+def key_file(ledger, declare, settings, tmp_path, monkeypatch):
+    """Return a function that writes the key file, if it gets entries, and lets a minute pass."""
+    path, clock = tmp_path / "keys", SimpleNamespace(now=0.0)
+    for module in (reloading, receivers):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+
+    def later(*entries):
+        if entries:
+            path.write_text(" ".join(entries))
+        clock.now += 60
+
+    later(*PREPARED)
+    provider = {"BACKEND": "django_outbox.encryption.providers.FileKeys", "PATH": path}
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": provider, "index": entry("i1")}}
+    declare()
+    assert kid_of_new_event() == "a"
+    return later
+
+
+def kid_of_new_event():
+    with transaction.atomic():
+        return jwe.member_kid(enqueue(TOPIC, {"name": "Ada"}).payload["name"][jwe.WRAPPER])
+
+
+@on_every_database
+@pytest.mark.parametrize("is_asked_to_reload", [False, True])
+def test_after_a_reload_events_keep_the_key_that_their_receiver_has(
+    key_file, caplog, is_asked_to_reload
+):
+    key_file(*SWAPPED)
+    if is_asked_to_reload:
+        reload_keyrings()
+    assert kid_of_new_event() == "a"
+    assert stored(Customer.objects.create(), "notes").startswith("ob1.g.b.")
+    key_file()
+    assert kid_of_new_event() == "a"
+    assert caplog.text.count("outbox_keys status") == 1
+    export("b", "Ledger")
+    key_file()
+    assert kid_of_new_event() == "b"
+
+
+def test_events_pass_over_a_reloaded_key_that_their_receiver_never_got(key_file):
+    key_file(*SWAPPED)
+    assert kid_of_new_event() == "a"
+    key_file(entry("a", "retired"), entry("b", "retired"), entry("c"))
+    assert kid_of_new_event() == "a"
+    export("c")
+    key_file()
+    assert kid_of_new_event() == "c"
+
+
+@pytest.mark.parametrize("step", ["disable", "destroy", "forget"])
+def test_events_do_not_keep_a_key_that_must_go_or_that_nobody_needs(key_file, step):
+    key_file(*SWAPPED)
+    assert kid_of_new_event() == "a"
+    if step == "disable":
+        key_file(entry("a", "disabled"), entry("b"))
+    elif step == "destroy":
+        mark_destroyed(keyring(), keyring().keys["a"], "default")
+    else:
+        keys("forget", "--topic", TOPIC, "--for", "ledger")
+    key_file()
+    assert kid_of_new_event() == "b"
