@@ -23,12 +23,14 @@ from django_outbox.encryption.exceptions import ErasureRefused
 from django_outbox.encryption.management.commands import outbox_keys
 from django_outbox.encryption.models import KeyFingerprint, SubjectKey
 from django_outbox.models import OutboxMessage
-from tests.integration.encryption.conftest import entry, stored
+from tests.integration.encryption.conftest import destroys_keys, entry, stored
 from tests.integration.erasure.backups import backup, problems, rewrap
 from tests.integration.erasure.conftest import SHARED, admit, nurse, patient, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, OwnTables, retire, tenant
+
+__all__ = ["destroys_keys"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
@@ -302,6 +304,7 @@ def test_values_that_went_to_a_placeholder_are_not_passed_over(define):
     assert subject(nobody) in erase(subject(bob)).not_reached["clinic.Letter.text"]
 
 
+@pytest.mark.usefixtures("destroys_keys")
 def test_a_wrapping_key_is_destroyed_only_with_a_complete_dump(rings, tmp_path, monkeypatch):
     def destroy(*options):
         return run("outbox_keys", "destroy", "s1", "--ring", "subjects", "--noinput", *options)
