@@ -14,6 +14,8 @@ from django_outbox.event_types.registry import event_type, latest_version
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.producer import enqueue
 
+#: Receivers recognise the events by this aggregate type, whatever their topics are.
+AGGREGATE_TYPE = "erasure"
 _SCHEMA = {
     "type": "object",
     "properties": {"kind": {"type": "string"}, "id": {"type": "string"}},
@@ -73,7 +75,7 @@ def _send(topic: str, cls: type, subject: Subject, message_id: UUID | None) -> N
         enqueue(
             topic,
             {"kind": subject.kind, "id": subject.id},
-            aggregate=("erasure", subject.digest(None)) if is_ordered else None,
+            aggregate=(AGGREGATE_TYPE, subject.digest(None)) if is_ordered else None,
             message_id=message_id,
             on_conflict="ignore",
         )
