@@ -42,6 +42,8 @@ sources: Registry[Any] = Registry()
 column_finders: set[Callable[[], Iterable[Any]]] = set()
 #: Functions that get the id of a person's key before a value is read with it, and may raise.
 key_guards: set[Callable[[str], None]] = set()
+#: Functions that get a received ``Message`` and its ``Subject`` before it is decrypted, and may raise.
+event_guards: set[Callable[[Any, Any], None]] = set()
 #: Functions that get the task's name and the headers of a Celery call, and may add to the headers.
 call_markers: set[Callable[[str, dict[str, Any]], None]] = set()
 

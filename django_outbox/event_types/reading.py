@@ -211,11 +211,13 @@ def _mark_erased(event_type: EventType | None, payload: Any) -> None:
             field.replace(Erased(is_from_message=True))
 
 
-def _is_about_erased_person(received: EventType, payload: Any) -> bool:
+def _is_about_erased_person(received: EventType, message: Message, payload: Any) -> bool:
     """Return whether the payload is about an erased person, although it can still be decrypted.
 
     This happens if the event is encrypted with the topic's key instead of the person's own key,
     because an erasure cannot rewrite the copies that wait in a broker.
+
+    Raise ``PostponeMessage`` if the answer depends on a received event that is not handled yet.
     """
     __traceback_hide__ = True
     from django_outbox.encryption.conf import has_subjects_keyring
@@ -224,6 +226,11 @@ def _is_about_erased_person(received: EventType, payload: Any) -> bool:
     subject = subject_in(received, payload)
     if subject is None or not has_subjects_keyring():
         return False
+    if message.is_received:
+        from django_outbox.encryption.hooks import event_guards
+
+        for guard in event_guards:
+            guard(message, subject)
     from django_outbox.encryption.erasure.keys import is_erased
     from django_outbox.encryption.jwe import member_subject_key
     from django_outbox.event_types.sealing import find_encrypted_fields
@@ -266,7 +273,7 @@ def _validate_and_decrypt(
     has_keys = has_keyring or message.topic in settings.topic_providers
     if not may_decrypt or not (has_keys or other_source):
         return False
-    if _is_about_erased_person(received, payload):
+    if _is_about_erased_person(received, message, payload):
         _mark_erased(received, payload)
         return False
     from django_outbox.encryption.conf import keyring

@@ -4,17 +4,19 @@ import json
 import os
 from base64 import b64encode
 from dataclasses import replace
+from datetime import timedelta
 from io import StringIO
-from uuid import NAMESPACE_URL, uuid5
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import transaction
+from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.loading import messages_of
-from django_outbox.encryption import Erased, begin_anew, erase, export_subject, rotation
+from django_outbox.encryption import Erased, Subject, begin_anew, erase, export_subject, rotation
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.outbox.messages import LeftoverSource
 from django_outbox.encryption.exceptions import StillInUse, UnknownKey
@@ -28,6 +30,7 @@ from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.testing import make_message
 from tests.integration.encryption.conftest import destroys_keys, entry
 from tests.integration.erasure.conftest import SHARED, TYPED, patient, run, subject
+from tests.integration.erasure.models import Patient, Visit
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.receiving import STORING, foreign, receive
@@ -279,3 +282,58 @@ def test_export_and_erasure_name_the_topics_without_a_subject(outbox_settings):
     assert "received events of the topic refund.issued" in exported["not_searched"]
     assert "refund.issued" in erase(subject(ada)).not_reached["received events"]
     assert payloads() == before
+
+
+def announced(topic, person):
+    aggregate = {"aggregate_type": "erasure", "aggregate_id": Subject.of(person).digest(None)}
+    return foreign({"person": person}, topic, **aggregate)
+
+
+@on_every_database
+@pytest.mark.parametrize("late", ["privacy.erased", "privacy.back", SHARED])
+def test_an_erasure_in_a_backlog_spares_what_is_sent_after_the_return(shop, late):
+    ada, bob = patient("Ada"), patient("Bob")
+    down = {late}
+
+    @shop.task(name="privacy", topics=["privacy.*"])
+    def follow_the_sender(message):
+        if message.topic in down:
+            raise ConnectionError
+        (erase if message.topic == "privacy.erased" else begin_anew)(message.payload["person"])
+
+    @shop.task(name="visits", topics=[SHARED])
+    def note_visit(message):
+        if message.topic in down:
+            raise ConnectionError
+        name = message.payload["name"]
+        if not isinstance(name, Erased):
+            Visit.objects.create(patient_id=message.payload["uid"], notes=name)
+
+    def notes():
+        return sorted(filter(None, Visit.objects.values_list("notes", flat=True)))
+
+    store_consumers()
+    receive(
+        sent("Before", ada.uid),
+        announced("privacy.erased", subject(ada)),
+        announced("privacy.back", subject(ada)),
+        sent("After", ada.uid),
+        sent("Bob", bob.uid),
+    )
+    shop.tick()
+    assert ("Bob" in notes()) is (late != SHARED)
+    down.clear()
+    for _ in range(2):
+        Delivery.objects.update(available_at=timezone.now() - timedelta(seconds=1))
+        shop.tick()
+    assert notes() == ["After", "Bob"]
+    assert isinstance(Patient.objects.get(pk=ada.pk).name, Erased)
+    assert not Delivery.objects.open().exists()
+
+
+def test_the_receivers_own_erasure_covers_events_that_wait_for_an_announcement(shop):
+    shop.task(name="privacy", topics=["privacy.*"])(lambda message: None)
+    store_consumers()
+    uid = uuid4()
+    receive(announced("privacy.back", f"patient:{uid}"), sent("After", uid))
+    assert erase(("patient", uid)).erased == {"django_outbox.OutboxMessage": 1}

@@ -27,6 +27,7 @@ from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.columns import may_be_of_other_tenant
 from django_outbox.encryption.erasure.deleted_tenants import is_retired_name
 from django_outbox.encryption.erasure.journal import in_tenant_if_known
+from django_outbox.encryption.erasure.outbox.order import handled_announcement, is_after
 from django_outbox.encryption.erasure.outbox.uncovered_events import (
     report_uncovered_events,
     subject_option,
@@ -175,7 +176,10 @@ def _bound_id(message: OutboxMessage) -> UUID | str:
 
 
 def _messages_of(person: Person) -> Iterator[OutboxMessage]:
-    """Yield the messages that use one of the person's keys, or whose payload has their id."""
+    """Yield the messages that use one of the person's keys, or whose payload has their id.
+
+    If another service's erasure is being handled, its later events are from after the person's return.
+    """
     using = outbox_alias()
     if subject_keys.database_problem(using) or not has_table(OutboxMessage, using):
         return  # Events with a subject are refused in such a database.
@@ -189,7 +193,10 @@ def _messages_of(person: Person) -> Iterator[OutboxMessage]:
         has_id = Q(IContains(text, start)) if start.isascii() and start.isalnum() else Q()
         condition |= Q(topic__in=topics) & has_id
     is_shared = may_be_of_other_tenant(OutboxMessage)
+    announcement = handled_announcement(person.subject)
     for message in _scan(OutboxMessage.objects.using(using), condition):
+        if announcement and is_after(message, announcement):
+            continue
         if _is_about(person, message, is_shared=is_shared):
             yield message
 
