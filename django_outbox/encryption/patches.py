@@ -25,6 +25,7 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "rest_framework",
         "other_packages.audit_names",
         "other_packages.field_maps",
+        "query_caches",
     ),
     "blind indexes": ("guards.uniqueness", "indexing.writing", "column_comments"),
     # A serializer may be given an erased value.

@@ -1,10 +1,12 @@
-"""Keep this package's tables out of django-cacheops and django-cachalot.
+"""Keep this package's tables, and related models' plaintext, out of django-cacheops and django-cachalot.
 
 A cached row would hide a pause, due work or an erasure. This module is here because the encryption app
 also needs it when it is installed alone.
 """
 
 from __future__ import annotations
+
+from typing import Any
 
 from django.conf import settings
 
@@ -22,3 +24,16 @@ def exclude_from_query_caches() -> None:
     if any(name.split(".")[0] == "cachalot" for name in settings.INSTALLED_APPS):
         excluded = getattr(settings, "CACHALOT_UNCACHABLE_APPS", ())
         settings.CACHALOT_UNCACHABLE_APPS = sorted({*excluded, *APPS})
+
+
+def install() -> None:
+    """Patch django-cacheops for encrypted fields, if and when the project imports it."""
+    from django_outbox.encryption import compat  # A project without encryption does not load it.
+
+    compat.when_imported("cacheops.query", _patch_cacheops)
+
+
+def _patch_cacheops(module: Any) -> None:
+    from django_outbox.encryption.other_packages.cached_queries import patch
+
+    patch(module)

@@ -731,3 +731,46 @@ CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache"
         project.write("settings.py", caching + EXAMPLES[f"settings.py, with django-{app}"])
         printed = run(project, READ_AND_ERASE, *MIGRATE)
         assert printed.endswith("plaintext: False False\nkey: False False\nreturned: False\n")
+
+
+ORDER = """
+class Order(models.Model):
+    customer = models.ForeignKey(Customer, models.CASCADE)
+"""
+READ_ORDERS = """
+from django.conf import settings
+from django.db.models import F, OuterRef, Subquery
+from redis import Redis
+
+redis = Redis.from_url(settings.CACHEOPS_REDIS)
+redis.flushdb()
+orders = Order.objects.all()
+Order.objects.create(customer=Customer.objects.create(tax_id=TAX_ID))
+of_order = Customer.objects.filter(pk=OuterRef("customer")).values("tax_id")
+for read in (
+    lambda: orders.select_related("customer").get().customer.tax_id,
+    lambda: list(orders.select_related())[0].customer.tax_id,
+    lambda: orders.prefetch_related("customer").get().customer.tax_id,
+    lambda: orders.values_list("customer__tax_id", flat=True)[0],
+    lambda: orders.annotate(number=F("customer__tax_id")).get().number,
+    lambda: orders.annotate(number=Subquery(of_order)).get().number,
+):
+    assert read() == TAX_ID
+    assert TAX_ID not in str(redis.mget(["none", *redis.keys()]))
+redis.flushdb()
+assert orders.select_related("customer").only("customer__uid").get()
+assert redis.keys("q:*")
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("position", ["0", "len(INSTALLED_APPS)"], ids=["first", "last"])
+def test_cacheops_keeps_no_plaintext_of_a_related_model(tmp_path, redis_server, position):
+    caching = f"""{SITE}
+INSTALLED_APPS.insert({position}, "cacheops")
+CACHEOPS_REDIS = "redis://127.0.0.1:{redis_server.port}/0"
+"""
+    with small_project(tmp_path, "sqlite", "crm") as project:
+        project.write("crm/models.py", CUSTOMER + ORDER)
+        project.write("settings.py", caching + EXAMPLES["settings.py, with django-cacheops"])
+        run(project, READ_ORDERS, *MIGRATE)

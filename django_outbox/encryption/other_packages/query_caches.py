@@ -36,11 +36,7 @@ def _check_cacheops() -> Iterator[CheckMessage]:
                 f"django-cacheops stores these fields of {meta.label} in Redis in plaintext, and"
                 f" still returns them after an erasure: {', '.join(names)}."
             )
-            hint = (
-                f"{advice} Call nocache() on queries of other models that load these fields, for"
-                f" example with select_related(). {_THEN}"
-            )
-            yield finding("E110", text, hint, model)
+            yield finding("E110", text, f"{advice} {_THEN}", model)
 
 
 def _check_cachalot() -> Iterator[CheckMessage]:

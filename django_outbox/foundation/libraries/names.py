@@ -337,6 +337,7 @@ PLAINTEXT_CHECKS: Final = Feature(
     {
         "cachalot.utils": "is_cachable",
         "cacheops.conf": "model_profile",
+        "cacheops.query:QuerySetMixin": "_should_cache",
         "django.contrib.admin.sites": "all_sites",
         "django.contrib.admin.sites:AdminSite": "_registry",
         "reversion.revisions": "_get_options",
