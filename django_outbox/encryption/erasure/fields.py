@@ -7,7 +7,7 @@ together with its instance. The module ``reading`` supplies the key when a value
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from copy import copy
 from typing import Any
@@ -21,8 +21,8 @@ from django_outbox.encryption import compat, crypto, erased
 from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.conf import keyring, writes_plaintext
 from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.erasure import ids, owners, reading
 from django_outbox.encryption.erasure import keys as subject_keys
-from django_outbox.encryption.erasure import owners, reading
 from django_outbox.encryption.erasure.restored_keys import migrate, refuse_restored
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
@@ -310,9 +310,46 @@ def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **
         owners.adopt_spellings(fields, [instance], using)
     written = kwargs.get("update_fields")
     columns = owners.unwritten_columns(fields, [*written, "pk"]) if written else []
+    # Django inserts a new instance without trying an update if its primary key has a default.
+    is_insert = kwargs.get("force_insert") or instance._meta.pk.has_default()
+    if instance._state.adding and instance.pk is not None and not (raw or is_insert):
+        _refuse_new_id_for_erased(fields, [instance], written, ["pk"], using)
     write = _Write(fields, [instance], raw=raw)
     with owners.stored_ids([instance], columns, using), set_to(_write, write):
         return original(instance, raw, *args, **kwargs)
+
+
+def _refuse_new_id_for_erased(
+    fields: Sequence[Any],
+    instances: Sequence[Model],
+    written: Collection[str] | None,
+    unique: Sequence[str],
+    using: str,
+) -> None:
+    """Raise ``SubjectErased`` if an instance that was not loaded would refill an erased person's row.
+
+    Such an instance has a new generated id, which is not erased. ``written`` names the fields of the
+    write, or is None for all. ``unique`` names those that identify the row.
+    """
+    __traceback_hide__ = True
+    exposed = [
+        field
+        for field in filter(ids.generates_ids, fields)
+        if not ((column := subject_column(field)).primary_key or column.name in unique)
+        and (written is None or (field.name in written and column.name in written))
+    ]
+    new = [each for each in instances if each._state.adding]
+    if not (exposed and new):
+        return
+    columns = list(dict.fromkeys(map(subject_column, exposed)))
+    for instance, stored in owners.overwritten_ids(new, columns, unique, using):
+        for field in exposed:
+            name = subject_column(field).attname
+            subject = subject_named(field, stored[name])
+            is_replaced = subject != subject_named(field, getattr(instance, name))
+            value = getattr(instance, field.attname)
+            if subject and is_replaced and is_for_erased(field, value, stored[name]):
+                raise subject_keys.erased_error(subject, field.seal_context)
 
 
 def _clean_fields(original: Any, instance: Model, exclude: Any = None) -> None:
@@ -371,6 +408,7 @@ def _bulk_create(
         return write(objs)
     unique = options["unique_fields"] = list(options.get("unique_fields") or ())
     written = options["update_fields"] = list(options["update_fields"])
+    _refuse_new_id_for_erased(fields, objs, written, unique, using)
     if not (columns := owners.unwritten_columns(fields, [*written, *unique])):
         return write(objs)
     with transaction.atomic(using=using, savepoint=False):
@@ -394,6 +432,7 @@ def _bulk_update(
         return original(queryset, objs, fields, *args, **kwargs)
     objs, using, copies = list(objs), _database_of(queryset), []
     owners.adopt_spellings(owned, objs, using)
+    _refuse_new_id_for_erased(owned, objs, fields, ["pk"], using)
     with owners.stored_ids(objs, owners.unwritten_columns(owned, [*fields, "pk"]), using):
         # bulk_update() does not call pre_save(), so it gets copies whose values name their instance.
         for instance in objs:

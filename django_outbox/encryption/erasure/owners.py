@@ -81,19 +81,30 @@ def adopt_conflicting_ids(
     Refusing such an upsert would save the queries, but would break imports.
     """
     __traceback_hide__ = True
-    meta = instances[0]._meta
-    # MySQL takes no unique_fields, and updates the row that conflicts in any unique index.
-    groups = [unique] if unique else unique_groups(meta)
-    groups = [[each.name for each in meta.pk_fields], *groups]
-    wanted = [(each, condition) for each in instances if (condition := _conflict(each, groups))]
     found, changed = set(), []
-    for instance, ids in _matches(type(instances[0]), wanted, columns, using):
+    for instance, ids in overwritten_ids(instances, columns, unique, using):
         found.add(id(instance))
         if any(getattr(instance, name) != stored for name, stored in ids.items()):
             changed.append(instance)
             for name, stored in ids.items():
                 setattr(instance, name, stored)
     return [each for each in instances if id(each) not in found], changed
+
+
+def overwritten_ids(
+    instances: Sequence[Model], columns: Sequence[Any], unique: Sequence[str], using: str
+) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield each instance that would update a row, with that row's values of ``columns``.
+
+    The row has the instance's primary key, or its values of the fields ``unique``.
+    """
+    __traceback_hide__ = True
+    meta = instances[0]._meta
+    # MySQL takes no unique_fields, and updates the row that conflicts in any unique index.
+    groups = [unique] if unique else unique_groups(meta)
+    groups = [[each.name for each in meta.pk_fields], *groups]
+    wanted = [(each, condition) for each in instances if (condition := _conflict(each, groups))]
+    return _matches(type(instances[0]), wanted, columns, using)
 
 
 def unique_groups(meta: Any) -> list[Sequence[str]]:

@@ -49,6 +49,26 @@ def test_an_instance_that_was_not_loaded_is_encrypted_for_the_stored_id(write):
     assert isinstance(Patient.objects.get().name, Erased)
 
 
+WRITES_WITH_ID = {
+    "save": lambda row: row.save(),
+    "update_fields": lambda row: row.save(update_fields=["name", "uid"]),
+    "bulk_update": lambda row: Patient.objects.bulk_update([row], ["name", "uid"]),
+    "upsert": lambda row: upsert([row], "pk", ["name", "uid"]),
+}
+
+
+@on_every_database
+@pytest.mark.parametrize("write", WRITES_WITH_ID.values(), ids=WRITES_WITH_ID)
+def test_an_import_does_not_bring_an_erased_person_back_under_a_new_id(write):
+    ada, bob = patient("Ada"), patient("Bob")
+    erase(subject(ada))
+    with pytest.raises(SubjectErased):
+        write(Patient(pk=ada.pk, name="Ada"))
+    assert isinstance(Patient.objects.get(uid=ada.uid).name, Erased)
+    write(Patient(pk=bob.pk, name="Robert"))
+    assert Patient.objects.get(pk=bob.pk).name == "Robert"
+
+
 @on_every_database
 def test_an_import_finds_its_rows_through_a_blind_index():
     ada = patient()
