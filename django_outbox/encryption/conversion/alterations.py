@@ -91,20 +91,31 @@ def damage(
 
 
 def exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
-    """Return a warning if ``new`` is a plain field that would show ciphertext, or else None."""
-    becomes_plain = isinstance(old, EncryptedField) and not isinstance(new, EncryptedField)
-    if not becomes_plain:
+    """Return why ``new`` is a plain field that would show ciphertext, and what to do, or None."""
+    if not _becomes_plain(old, new):
         return None
-    if any(_encrypted(all_rows(model, using), old)):
-        holds = "still holds ciphertext"
-    elif hides_stored_rows(model, using):
-        holds = "may hold ciphertext in rows that row-level security hides"
-    else:
+    for pk, _ in _encrypted(all_rows(model, using), old):
+        return (
+            f"{_name(model, old)} still holds ciphertext (pk {one_line(pk)}), which"
+            f" {type(new).__name__} shows in place of the value. An edit then destroys it."
+            f" {_way_back(model, old)}"
+        )
+    return None
+
+
+def hidden_exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
+    """Return a warning if ``new`` is a plain field, and some rows cannot be inspected, or else None."""
+    if not (_becomes_plain(old, new) and hides_stored_rows(model, using)):
         return None
     return (
-        f"{_name(model, old)} {holds}, which {type(new).__name__} will show in place"
-        f" of the values. Undo this step before anybody edits them. {_way_back(model, old)}"
+        f"{_name(model, old)} may hold ciphertext in rows that row-level security hides, which"
+        f" {type(new).__name__} will show in place of the values. Undo this step before anybody"
+        f" edits them. {_way_back(model, old)}"
     )
+
+
+def _becomes_plain(old: Any, new: Any) -> bool:
+    return isinstance(old, EncryptedField) and not isinstance(new, EncryptedField)
 
 
 def _unusable(rows: Any, old: Any, new: Any, indexes: list[Any]) -> str | None:

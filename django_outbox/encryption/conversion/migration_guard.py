@@ -22,7 +22,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.loader import MigrationLoader
 
-from django_outbox.encryption.conversion.alterations import capacity, damage, exposure
+from django_outbox.encryption.conversion.alterations import capacity, damage, exposure, hidden_exposure
 from django_outbox.encryption.conversion.collations import lost_comparison
 from django_outbox.encryption.conversion.lineage import Lineage, in_order, key_of, runs_code
 from django_outbox.encryption.conversion.results import Results, is_migrated
@@ -82,6 +82,12 @@ class Guard:
             (each.migration, each.column)
             for each in self._alterations(self.migrations)
             if self._is_dropped(each)
+        }
+        #: The alterations after which the plan neither changes the column nor could decrypt it.
+        self.final = {
+            (each.migration, each.column)
+            for each in self._alterations(self.migrations)
+            if self._is_final(each)
         }
 
     def install(self) -> None:
@@ -172,7 +178,10 @@ class Guard:
         if problem := self._damage(model, old, new):
             raise self._refusal(migration, "The column was not changed.", problem)
         self._check_comparison(migration, "The column was not changed.", model, old, new)
-        if warning := exposure(model, old, new, self.using):
+        warning = exposure(model, old, new, self.using)
+        if warning and (migration, (model._meta.model_name, old.name)) in self.final:
+            raise self._refusal(migration, "The column was not changed.", warning)
+        if warning := warning or hidden_exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
 
     def _check_ahead(self, migrations: Sequence[Migration], apps: Any, outcome: str) -> None:
@@ -182,7 +191,10 @@ class Guard:
                 for field in old.model._meta.local_fields
                 if any(_adds_or_drops(step, (each.column[0], field.name)) for step in each.earlier)
             ]
-            if problem := self._damage(old.model, old, new, dropped):
+            problem = self._damage(old.model, old, new, dropped)
+            if not problem and (each.migration, each.column) in self.final:
+                problem = exposure(old.model, old, new, self.using)
+            if problem:
                 raise self._refusal(each.migration, outcome, problem)
             self._check_comparison(each.migration, outcome, old.model, old, new)
 
@@ -277,6 +289,16 @@ class Guard:
                 return True
             column = _renamed(operation, column, backwards=self.backwards)
         return False
+
+    def _is_final(self, alteration: _Alteration) -> bool:
+        """Return whether the run ends with this field, and without code that could decrypt its values."""
+        column = alteration.column
+        for operation in alteration.later:
+            altered = [(each.model_name_lower, each.name) for each in _alter_fields(operation)]
+            if self._runs_code(operation) or column in altered:
+                return False
+            column = _renamed(operation, column, backwards=self.backwards)
+        return not alteration.is_declared
 
     def _runs_code(self, operation: Any) -> bool:
         """Return whether the operation may read or change values, for example to decrypt them."""

@@ -111,8 +111,26 @@ def test_a_migration_to_a_type_that_cannot_hold_ciphertext_needs_an_empty_column
 
 
 @pytest.mark.parametrize("wide", [models.TextField(), models.CharField(max_length=200)])
-def test_a_plain_field_that_keeps_ciphertext_gets_a_warning_and_cannot_be_shortened(wide):
-    with history(create(ENCRYPTED), alter(wide), alter(PLAIN)):
+def test_a_field_does_not_become_plain_while_it_has_ciphertext(wide):
+    to_plain = [migrations.RemoveField("Card", "index"), *alter(wide)]
+    for steps, start, end in (
+        ([create(wide), ENCRYPT, to_plain], 2, 3),
+        ([create(wide), ENCRYPT], 2, 1),
+    ):
+        with history(*steps):
+            migrate(start)
+            row = cards(start).create(value="123")
+            with pytest.raises(AlterationRefused, match="Nothing was changed"):
+                migrate(end)
+            assert cards(start).get(value="123").pk == row.pk
+            put_stored(row, "value", "123")
+            assert "Warning" not in migrate(end)
+
+
+@pytest.mark.parametrize("wide", [models.TextField(), models.CharField(max_length=200)])
+def test_a_plain_field_that_code_may_decrypt_gets_a_warning_and_cannot_be_shortened(wide):
+    code = migrations.RunPython(lambda *args: None, lambda *args: None)
+    with history(create(ENCRYPTED), [*alter(wide), code], alter(PLAIN)):
         migrate(1)
         cards(1).create(value="123")
         assert f"Warning: {CONTEXT}" in migrate(2)

@@ -74,7 +74,7 @@ def as_an_owner_who_sees_no_rows():
     ("steps", "error"),
     [
         ([[], alter(PLAIN)], AlterationRefused),
-        ([alter(WIDE), alter(PLAIN)], AlterationRefused),
+        ([[*alter(WIDE), migrations.RunSQL("SELECT 1")], alter(PLAIN)], AlterationRefused),
         ([[], [migrations.RunSQL("SELECT 1"), *alter(PLAIN)]], AlterationRefused),
         ([[], alter(EncryptedIntegerField(null=True))], AlterationRefused),
         ([[], alter(EncryptedCharField(max_length=20, context="another"))], ValuesUnreadable),
