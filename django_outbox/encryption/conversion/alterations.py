@@ -18,7 +18,7 @@ from django.db.models.functions import Length
 from django.db.models.lookups import Contains, GreaterThan
 
 from django_outbox.encryption import crypto
-from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.conf import keyring, settings_problems, writes_plaintext
 from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.queries import stored_text
@@ -111,6 +111,24 @@ def hidden_exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
         f"{_name(model, old)} may hold ciphertext in rows that row-level security hides, which"
         f" {type(new).__name__} will show in place of the values. Undo this step before anybody"
         f" edits them. {_way_back(model, old)}"
+    )
+
+
+def misreading(model: Any, old: Any, new: Any) -> str | None:
+    """Return why processes with the plain field ``old`` cannot share the column with ``new``, or None.
+
+    Only ``WRITE_PLAINTEXT`` says that such processes go on running.
+    """
+    if capacity(old) or not isinstance(new, EncryptedField) or settings_problems():
+        return None
+    context = new.seal_context or _name(model, old)
+    if not writes_plaintext(context):
+        return None
+    return (
+        f"The column of {_name(model, old)} becomes text, which processes with the"
+        f' {type(old).__name__} would misread. Stop them for migrate, and list "{context}" in'
+        " ALLOW_PLAINTEXT instead of WRITE_PLAINTEXT. If they must keep running, see"
+        f" {_GUIDE}#use-a-second-column."
     )
 
 

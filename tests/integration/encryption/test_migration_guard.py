@@ -7,6 +7,7 @@ from django.db import connection, migrations, models
 
 from django_outbox.encryption import (
     BlindIndexField,
+    EncryptedBooleanField,
     EncryptedCharField,
     EncryptedDateField,
     EncryptedDateTimeField,
@@ -73,6 +74,23 @@ def test_a_column_is_encrypted_if_its_way_to_compare_is_clear(normaliser):
         migrate(1)
         cards(1).create(value="1")
         assert "step2... OK" in migrate(2)
+
+
+@pytest.mark.parametrize("earlier", [[], [migrations.RunPython(lambda *args: None)]])
+def test_a_column_that_is_not_text_is_not_converted_beside_old_code(rings, earlier):
+    steps = create(models.BooleanField()), earlier, alter(EncryptedBooleanField())
+    rings(WRITE_PLAINTEXT=[CONTEXT])
+    with history(*steps):
+        assert "step3... OK" in migrate(3)  # A new database has no old code.
+    with history(*steps):
+        migrate(1)
+        cards(1).create(value=False)
+        with pytest.raises(AlterationRefused, match="ALLOW_PLAINTEXT"):
+            migrate(3)
+        assert cards(1).get().value is False
+        rings(ALLOW_PLAINTEXT=[CONTEXT])
+        migrate(3)
+        assert cards(3).get().value is False
 
 
 def test_a_rollback_is_refused_before_its_first_step_even_across_renames():
