@@ -11,7 +11,7 @@ To work with the ciphertext on purpose, use
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import repeat
+from itertools import pairwise, repeat
 from typing import Any
 
 from django.core.exceptions import FieldError
@@ -79,10 +79,35 @@ def ciphertext_of(expression: Any) -> Any:
         return encrypted_output_of(expression)
     if isinstance(expression, IsNull):
         sources = list(map(_unconverted, sources))
+    elif isinstance(expression, Lookup) and len(sources) > 1:
+        _refuse_unrelated_tags(sources)
     found = list(filter(None, map(ciphertext_of, sources)))
     if found:
         return _passed_on(expression, found[0])
     return encrypted_output_of(expression) if isinstance(expression, ExpressionWrapper) else None
+
+
+def _refuse_unrelated_tags(compared: list[Any]) -> None:
+    """Raise ``FieldError`` if these expressions are blind indexes whose tags differ for equal values."""
+    indexes = list(filter(None, map(_blind_index_in, compared)))
+    for one, other in pairwise(indexes):
+        contexts = [{it.source.seal_context, it.source.original_context} for it in (one, other)]
+        if one.index_name != other.index_name or not set.intersection(*contexts) - {None}:
+            raise FieldError(
+                f"The tags of {label_of(one)} and {label_of(other)} never match, even for equal"
+                f' values. Fetch the values first: list(….values_list("{other.source_name}",'
+                " flat=True))."
+            )
+
+
+def _blind_index_in(expression: Any) -> Any:
+    """Return the ``BlindIndexField`` whose column the expression or subquery selects, or None."""
+    if isinstance(expression, Col):
+        return expression.target if hasattr(expression.target, "source_name") else None
+    if isinstance(expression, Query | Subquery | ExpressionWrapper | Ref):
+        sources = sources_of(expression)
+        return _blind_index_in(sources[0]) if len(sources) == 1 else None
+    return None
 
 
 def _unconverted(expression: Any) -> Any:

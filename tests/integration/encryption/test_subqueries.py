@@ -241,3 +241,25 @@ def test_columns_that_are_unique_together_determine_the_row():
         assert "UNION" in str(both.values("club", name, "notes").query)
         with pytest.raises(FieldError, match="is encrypted"):
             str(both.values(name, "notes").query)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda: customers.filter(tax_id_index=F("surname_index")),
+        lambda: customers.filter(tax_id_index__in=Everything.objects.values("integer_index")),
+        lambda: customers.filter(
+            Exists(Everything.objects.filter(integer_index=OuterRef("tax_id_index")))
+        ),
+    ],
+)
+def test_the_tags_of_different_columns_are_not_compared(query):
+    with pytest.raises(FieldError, match="never match"):
+        list(query())
+
+
+def test_the_tags_of_one_column_are_compared():
+    ada = customers.create(tax_id="1", surname="Byron")
+    customers.create(tax_id="2", surname="Byron")
+    surnames = customers.filter(pk=ada.pk).values("surname_index")
+    assert customers.filter(surname_index__in=surnames).count() == 2
