@@ -50,6 +50,11 @@ class ConsumedQueue:
         """
 
     @property
+    def promises_order(self) -> bool:
+        """Return whether its consumers may rely on the order of each aggregate's events."""
+        return self.is_ordered
+
+    @property
     def waits_unacknowledged(self) -> bool:
         """Return whether a message that waits for a retry counts against the broker's ack timeout."""
         return False

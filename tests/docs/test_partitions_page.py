@@ -22,6 +22,7 @@ OUTBOX = {
         "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
         "URL": env("OUTBOX_BROKER_URL"), "EXCHANGE": QUEUE,
     }},
+    "ROUTES": [("#", {"on_dead": "pass"})],
     "TOPOLOGY": {"QUEUES": {QUEUE: {"CONSUMERS": ["ledger"], "RETRY_DELAYS": [1], **ORDER}}},
 }
 """

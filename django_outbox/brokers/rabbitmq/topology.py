@@ -149,6 +149,11 @@ class WorkQueue(ConsumedQueue):
         """Whether a failed message blocks later ones until it is retried, as in a partitioned queue."""
         return self.partitions > 0
 
+    @property
+    def promises_order(self) -> bool:
+        """Whether the queue has partitions, and does not say that it needs no order."""
+        return self.is_ordered and self.needs_order
+
     def loses_order_of(self, consumers: Iterable[Consumer]) -> bool:
         """Return whether ``outbox_consume`` would break an order on which one of these consumers may rely."""
         has_events = any(not consumer.runs_tasks for consumer in self.receivers(consumers))

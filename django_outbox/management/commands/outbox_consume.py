@@ -70,6 +70,7 @@ from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
 from django_outbox.runtime.stop import StopFlag, stop_on_signals, stop_with_parent
 from django_outbox.runtime.supervisor import Supervisor
 from django_outbox.runtime.waiting import reporting_waits
+from django_outbox.transports.order import passed_dead_letters
 from django_outbox.transports.worker import Worker, share_drain, share_process
 
 if TYPE_CHECKING:
@@ -345,6 +346,9 @@ def _workers(
 
 
 def _refuse_unordered(worker: Worker) -> None:
+    for consumed in worker.source.queues.values():
+        if error := passed_dead_letters(consumed, worker.consumers):
+            raise CommandError(f"{error.msg} {error.hint}")
     if worker.source.transport != "rabbitmq":
         return
     from django_outbox.brokers.rabbitmq.checks import unordered_queue
