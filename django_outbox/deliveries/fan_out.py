@@ -36,6 +36,7 @@ from django_outbox.messages.routing import (
 from django_outbox.models import Destination, DestinationKind
 from django_outbox.tenants import tenant_of
 
+_DEFAULT_ROUTE: Final = Route("#")
 _TASKS: Final = (f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 #: The size of the column ``Delivery.queue``.
 QUEUE_LENGTH: Final = 100
@@ -117,6 +118,8 @@ def new_deliveries(pairs: Iterable[tuple[Message, Iterable[int]]], alias: str) -
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
+        if route is None and message.is_received:  # A receiver needs no route for these topics.
+            route = _DEFAULT_ROUTE
         key = _ordering_key_of(message, route)
         blocks_when_dead = key is not None and route is not None and route.on_dead is OnDead.BLOCK
         queue, niceness, limited_task, is_offered = _placement_of(message, has_limits)

@@ -36,8 +36,10 @@ def keep_order(apps: Any, schema_editor: Any) -> None:
 
 
 def blocks(topic: str) -> bool:
-    route = None if topic.startswith(TASKS) else outbox_settings().routes.route_for(topic)
-    return route is not None and route.on_dead == "block"
+    if topic.startswith(TASKS):
+        return False
+    route = outbox_settings().routes.route_for(topic)
+    return route is None or route.on_dead == "block"  # A received topic needs no route.
 
 
 def block_followers(dead: Any, deliveries: Any) -> None:

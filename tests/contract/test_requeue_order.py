@@ -63,16 +63,19 @@ def upgrade():
     migration.keep_order(apps, SimpleNamespace(connection=connection))
 
 
-@pytest.mark.parametrize("is_paused", [False, True])
-def test_the_upgrade_lets_a_dead_delivery_block_by_default(dead, outbox_settings, is_paused):
+@pytest.mark.parametrize(("is_paused", "routed"), [(False, "#"), (True, "#"), (False, "other.#")])
+def test_the_upgrade_lets_a_dead_delivery_block_by_default(
+    dead, outbox_settings, is_paused, routed
+):
     if is_paused:
         pause(topic="order.changed", by="ada", reason="upgrade")
         consume()
         # At the time of this migration, a pause has moved the due time.
         parked = Delivery.objects.filter(is_paused=True)
         assert parked.update(is_paused=False, available_at=datetime(9226, 1, 1, tzinfo=UTC))
-    outbox_settings(ROUTES=[("#", {})])
+    outbox_settings(ROUTES=[(routed, {})])
     upgrade()
+    outbox_settings(ROUTES=[("#", {})])
     if is_paused:
         resume(topic="order.changed", by="ada")
     consume()

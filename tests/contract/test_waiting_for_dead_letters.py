@@ -87,6 +87,14 @@ def test_one_action_releases_the_events_that_the_status_counts(
     assert ledger.handled == [0, *handled]
 
 
+def test_a_received_topic_without_a_route_waits_too(ledger, shop, outbox_settings):
+    outbox_settings(ROUTES=[("own.#", {})])
+    ledger.rejected = {1}
+    receive(*(foreign({"n": n}, aggregate=7) for n in (1, 2)), foreign({"n": 0}, aggregate=8))
+    shop.tick()
+    assert ledger.handled == [0]
+
+
 def test_the_status_counts_the_events_behind_a_dead_message_of_the_relay(ledger):
     dead, *_ = send(1, 2, 3, aggregate="7")
     send(4, aggregate="8")
