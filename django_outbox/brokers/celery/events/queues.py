@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
+import click
 from celery import Celery, signals
 from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
@@ -51,6 +52,13 @@ class AddedQueues:
     """Whether the workers read the app's default queue before any queue was added."""
 
 
+class _EventQueue(Queue):
+    """A queue that ``app.control.purge()`` and ``worker --purge`` leave alone, because its events would be lost."""
+
+    def purge(self, nowait: bool = False) -> int:
+        return 0
+
+
 #: The changes to each app. They are made when the app loads its configuration.
 added: WeakKeyDictionary[Celery, AddedQueues] = WeakKeyDictionary()
 
@@ -75,10 +83,13 @@ def add_consumer_queue(app: Celery, name: str) -> None:
         )
 
     def add() -> None:
+        if _is_purge_command():  # It empties every queue of the app, unless -Q names some.
+            return
         changes, known = _changes_of(app), configured_queues(app)
         planned = _topology().queue_of(name) if is_on_rabbitmq(app) else None
+        queues: list[Queue]
         if planned is None:
-            queues = [] if name in known else [Queue(name, Exchange(name), routing_key=name)]
+            queues = [] if name in known else [_EventQueue(name, Exchange(name), routing_key=name)]
             changes.needed.add(name)
         else:
             names = planned.names if name == planned.name else (name,)
@@ -134,7 +145,12 @@ def queue_of_delivery(app: Any, delivery: Mapping[str, Any]) -> str:
 def _existing(name: str, exchange: Exchange, kind: str | None) -> Queue:
     """Describe a queue of the topology to Celery, which must not declare it."""
     arguments = {_TYPE: kind} if kind else None
-    return Queue(name, exchange, routing_key=name, no_declare=True, queue_arguments=arguments)
+    return _EventQueue(name, exchange, routing_key=name, no_declare=True, queue_arguments=arguments)
+
+
+def _is_purge_command() -> bool:
+    command = click.get_current_context(silent=True)
+    return command is not None and command.find_root().invoked_subcommand == "purge"
 
 
 def _when_configured(app: Any, change: Callable[[], None]) -> None:
