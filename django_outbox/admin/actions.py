@@ -24,7 +24,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import NAMED, Choice, row_id, shown_at_in
+from django_outbox.admin.choosing import NAMED, Choice, row_id, shown_at_in, unpack
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -285,9 +285,9 @@ def _unfinished(keys: dict[UUID, int]) -> dict[int, str]:
     }
 
 
-def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
+def _among(matches: Sequence[Match], counted: Iterable[int]) -> Sequence[Match]:
     """Leave out the matches that the confirmation page did not count, if their ids are known."""
-    known = set(counted)
+    known = frozenset(counted)
     return [match for match in matches if match.id in known] if known else matches
 
 
@@ -432,8 +432,9 @@ class MessageFlow(Flow[Chosen]):
         reach = _Reach(action, selection, spared=spared)
         rest = replace(selection, after=step.plan["after"], before=step.plan["last"] + 1)
         search = rest.search(reach.takes_now(selection), among=among)
+        counted = step.plan.get("counted") or unpack(step.plan.get("packed", ""))
         for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
-            ids = [match.id for match in _among(batch.matches, step.plan.get("counted", ()))]
+            ids = [match.id for match in _among(batch.matches, counted)]
             if ids and "first" not in step.plan:
                 step.record(first=ids[0])
             for start in range(0, len(ids), CHUNK):

@@ -6,9 +6,12 @@ confirmation page. That page therefore posts back what it has counted.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import accumulate, chain, pairwise
 from typing import Any, Final, Self
 
 from django import forms
@@ -23,8 +26,10 @@ from django_outbox.databases.clock import as_utc, read_clock
 
 #: The maximum number of rows that can be selected with checkboxes.
 CHOSEN: Final = 1_000
-#: The most ids of counted rows that a confirmation form posts back.
+#: The most ids of counted rows that a confirmation form posts back as a plain list. More are packed.
 REMEMBERED: Final = 10_000
+#: The most bytes to which packed ids may expand.
+_UNPACKED: Final = 100_000_000
 #: The maximum number of messages that a confirmation page names.
 NAMED: Final = 20
 
@@ -53,6 +58,8 @@ class Choice:
     """The number of rows for the progress bar, or 0 if the page has not counted all of them."""
     counted: tuple[int, ...] = ()
     """The ids that the confirmation page counted, unless there were too many."""
+    packed: str = ""
+    """Those ids as ``pack()`` returns them, if there were too many for a query."""
 
     @classmethod
     def posted(cls, form: QueryDict, *, is_whole_list: bool, **described: Any) -> Self:
@@ -61,11 +68,14 @@ class Choice:
         counted = str(form["counted"]).split(",") if form.get("counted") else []
         if len(counted) > REMEMBERED:
             raise BadRequest("The list of counted messages is too long.")
+        packed = str(form.get("packed", ""))
+        unpack(packed)
         return cls(
             () if is_whole_list else chosen_ids(form),
             row_id(form["up_to"]) if form.get("up_to") else None,
             row_id(form.get("total") or 0),
             tuple(map(row_id, counted)),
+            packed,
             **described,
         )
 
@@ -75,6 +85,7 @@ class Choice:
         yield "up_to", "" if self.last is None else str(self.last)
         yield "total", str(self.total)
         yield "counted", ",".join(map(str, self.counted))
+        yield "packed", self.packed
 
     def limited(self, table: QuerySet[Any]) -> Self:
         """Return the choice with ``last`` set, which leaves out the rows that are added from now on."""
@@ -84,12 +95,36 @@ class Choice:
 
     def remembering(self, found: Sequence[int]) -> Self:
         """Return the choice with the ids that the confirmation page has counted."""
-        known = tuple(found) if len(found) <= REMEMBERED else ()
-        return replace(self, total=0 if self.ids else len(found), counted=known or self.counted)
+        total = 0 if self.ids else len(found)
+        if len(found) > REMEMBERED:
+            return replace(self, total=total, packed=pack(found))
+        if not found:
+            return replace(self, total=total)
+        return replace(self, total=total, counted=tuple(found), packed="")
 
     def plan(self) -> dict[str, Any]:
         """Return the part of a bulk action's plan that is the same for every kind of row."""
-        return {"last": self.last, "total": len(self.ids) or self.total}
+        return {"last": self.last, "total": len(self.ids) or self.total, "packed": self.packed}
+
+
+def pack(ids: Iterable[int]) -> str:
+    """Compress the gaps between these ids, so that a million of them fit into a form."""
+    gaps = (later - earlier for earlier, later in pairwise(chain([0], sorted(ids))))
+    return b64encode(zlib.compress(" ".join(map(str, gaps)).encode())).decode()
+
+
+def unpack(packed: str) -> frozenset[int]:
+    """Undo ``pack()``, or raise ``BadRequest``. An empty text has no ids."""
+    if not packed:
+        return frozenset()
+    reader = zlib.decompressobj()
+    try:
+        gaps = reader.decompress(b64decode(packed), _UNPACKED).split()
+        if reader.eof:
+            return frozenset(accumulate(map(int, gaps)))
+    except ValueError, zlib.error:
+        pass
+    raise BadRequest("The list of counted messages is damaged.")
 
 
 def chosen_ids(form: QueryDict) -> tuple[int, ...]:

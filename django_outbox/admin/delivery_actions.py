@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.choosing import NAMED, REMEMBERED, Choice, row_id, shown_at_in
+from django_outbox.admin.choosing import NAMED, REMEMBERED, Choice, row_id, shown_at_in, unpack
 from django_outbox.admin.confirming import (
     ACTIONS,
     AdminAction,
@@ -129,7 +129,7 @@ class Chosen(Choice):
     def of_discard(self, note: str) -> Iterator[tuple[str, str]]:
         """Yield the hidden inputs that choose only the deliveries of the discard with this note."""
         filters = replace(self.filters, error=note, is_for_undo=True)
-        return replace(self, counted=(), total=0, filters=filters).fields()
+        return replace(self, counted=(), packed="", total=0, filters=filters).fields()
 
     @property
     def source(self) -> DeliveryList:
@@ -182,11 +182,9 @@ class DeliveryFlow(Flow[Chosen]):
     def preview(self, action: AdminAction, chosen: Chosen, audience: Audience) -> Confirmation:
         """Count, by topic, all deliveries that the action would change now."""
         rows = chosen.of_fault(self._rows(chosen).filter(applies_to(action.action)))
-        ids = sorted(rows.values_list("id", flat=True)[: REMEMBERED + 1])
+        ids = sorted(rows.values_list("id", flat=True))
         total = len(ids)
-        if total > REMEMBERED:
-            total = rows.count()
-        else:  # Count exactly those that the form posts back.
+        if total <= REMEMBERED:  # Count exactly those that the form posts back.
             rows = Delivery.objects.using(rows.db).filter(database_for(rows.db).has_pk_in(ids))
         selected = SelectedDeliveries(action.action, rows, Consent(), is_counted=True)
         preview = selected.count()
@@ -226,9 +224,8 @@ class DeliveryFlow(Flow[Chosen]):
         """Store the list and what the confirmation page has counted in it."""
         plan = chosen.plan()
         plan["from_table"] = bool(self.request.POST.get("from_table"))
-        plan["chosen"] = {
-            key: it for key, it in asdict(chosen).items() if key not in ("total", "filters")
-        }
+        elsewhere = ("total", "packed", "filters")
+        plan["chosen"] = {key: it for key, it in asdict(chosen).items() if key not in elsewhere}
         if chosen.filters != Selection():
             plan["chosen"]["filters"] = SELECTION
             plan[SELECTION] = chosen.filters.as_json()
@@ -253,8 +250,11 @@ class DeliveryFlow(Flow[Chosen]):
             rows = rows.exclude(is_newer_discard(shown_at, rows.db))
         stored = Delivery.objects.using(rows.db)
         selected = SelectedDeliveries(action, stored, consent)
+        shown = unpack(step.plan.get("packed", ""))
         while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
             ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
+            if shown:
+                ids = [pk for pk in ids if pk in shown]
             record = partial(self._record, step, len(ids), chunk[-1])
             if (
                 chosen.ids and chosen.counted

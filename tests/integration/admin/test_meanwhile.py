@@ -7,7 +7,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox import enqueue
-from django_outbox.admin import choosing
+from django_outbox.admin import choosing, delivery_actions
 from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import LIST, make
@@ -96,6 +96,29 @@ def test_a_discard_names_the_queue_that_has_got_an_event_meanwhile(
     OutboxMessage.objects.filter(pk=sent.pk).update(status="published", published_at=later)
     said = confirm(operator, page)
     assert f"{TOO_LATE} Already sent to: the consumers behind “audit” (1)" in said
+
+
+@pytest.mark.parametrize("where", ["all", "consumer"])
+def test_a_discard_of_very_many_takes_only_what_it_has_counted(client, monkeypatch, where):
+    for module in (choosing, delivery_actions):
+        monkeypatch.setattr(module, "REMEMBERED", 1)
+    publish(1, 2, 3)
+    first, joining, last = (to("points").filter(pk=each.pk) for each in to("points"))
+    retry_later(first | last)
+    if where == "all":
+        page = matching(client, "discard", "?state=retrying")
+    else:
+        form = {"kind": "consumer", "name": "points", "state": "retrying", "everything": "1"}
+        page = client.post(f"{LIST}deliveries/discard/", form)
+    retry_later(joining)
+    assert confirm(client, page).startswith("2 messages")
+    assert statuses("points") == ["discarded", "pending", "discarded"]
+
+
+@pytest.mark.parametrize("packed", ["x", "é", "eJw=", "eJyrAAAAeQB5"])
+def test_a_damaged_list_of_very_many_is_refused(client, packed):
+    form = {"filters": "state=dead", "packed": packed, "confirmed": "1", "reason": "junk"}
+    assert client.post(f"{LIST}act/discard/", form).status_code == 400
 
 
 def test_a_discard_of_very_many_says_how_many_have_left_its_list(client, monkeypatch):
