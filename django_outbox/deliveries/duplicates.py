@@ -15,6 +15,7 @@ from django_outbox.encryption.conf import keyring_if_configured, topic_keys
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, member_binding, open_member
 from django_outbox.encryption.keys.persons import secret_reader
+from django_outbox.event_types.call_arguments import with_decrypted_argument
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message, read_json
 
@@ -45,6 +46,10 @@ def require_duplicate(message: Message, stored: Message) -> None:
         raise ClashingEvent(stored, "aggregate")
     if None not in (message.sequence, stored.sequence) and message.sequence != stored.sequence:
         raise ClashingEvent(stored, "sequence")
+    try:
+        stored = with_decrypted_argument(stored)
+    except EncryptionError:
+        return  # Like any unreadable field, it counts as equal.
     if not are_equal(read_json(message.body), read_json(stored.body)):
         raise ClashingEvent(stored, "payload")
 

@@ -38,6 +38,7 @@ from django_outbox.deliveries.placeholders import Placeholders
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import PostgreSQLStore, store_for
+from django_outbox.event_types.call_arguments import encrypted_argument, is_call
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages import Message, original_id
 from django_outbox.messages.received import as_stored, spare_id
@@ -48,6 +49,7 @@ from django_outbox.models import (
     DestinationKind,
     OutboxMessage,
 )
+from django_outbox.parts import has_keyring
 from django_outbox.tenants import tenant_of
 
 #: The most waiting events that one transaction gives to their consumers.
@@ -201,7 +203,7 @@ class DurableInbox:
         __traceback_hide__ = True
         if not isinstance(self._store, PostgreSQLStore) or self._database.is_in_transaction:
             return None
-        rows = _rows_for(arrivals, {}, destinations)
+        rows = _rows_for(arrivals, {}, destinations, self._alias)
         if not rows.events or len(rows.deliveries) > INSERT_ROWS:
             return None
         since = self._store.insert_received(rows.events, rows.deliveries, _possible_ids(arrivals))
@@ -210,7 +212,7 @@ class DurableInbox:
     def _write(self, arrivals: Sequence[Arrival], destinations: _Destinations) -> list[Lane]:
         __traceback_hide__ = True
         with self._store.timed_transaction() as cursor:
-            rows = _rows_for(arrivals, self._lock_stored(arrivals), destinations)
+            rows = _rows_for(arrivals, self._lock_stored(arrivals), destinations, self._alias)
             for chunk in sized_chunks(rows.events, _size_of, _STATEMENT_BYTES):
                 self._insert(cursor, chunk)
             if not rows.deliveries:
@@ -259,7 +261,10 @@ class DurableInbox:
 
 
 def _rows_for(
-    arrivals: Sequence[Arrival], stored: dict[UUID, Message], destinations: _Destinations
+    arrivals: Sequence[Arrival],
+    stored: dict[UUID, Message],
+    destinations: _Destinations,
+    alias: str,
 ) -> _Rows:
     """Return the rows to insert. ``stored`` has the messages of the ids that are taken."""
     __traceback_hide__ = True
@@ -274,7 +279,7 @@ def _rows_for(
             loaded = earlier  # The project has sent it to its own task, so it needs no second row.
         elif row_id not in stored:
             stored[row_id] = loaded
-            rows.events.append(_columns_of(arrival, row_id))
+            rows.events.append(_columns_of(arrival, row_id, alias))
         elif not arrival.consumer:
             continue
         rows.by_event.append((message, destinations.deliveries_of(arrival, loaded)))
@@ -410,9 +415,14 @@ def _size_of(columns: Mapping[str, Any]) -> int:
     return int(columns["size"]) + _OTHER_COLUMNS
 
 
-def _columns_of(arrival: Arrival, row_id: UUID) -> dict[str, Any]:
+def _columns_of(arrival: Arrival, row_id: UUID, alias: str) -> dict[str, Any]:
     __traceback_hide__ = True
     message = arrival.message
+    body = message.body
+    if is_call(message.topic, message.source, arrival.consumer) and has_keyring():
+        body = json.dumps(
+            encrypted_argument(body, message.topic, message.canonical_event_id, alias)
+        )
     headers = json.dumps(dict(message.headers), ensure_ascii=False)
     return {
         "message_id": row_id.hex,
@@ -422,11 +432,11 @@ def _columns_of(arrival: Arrival, row_id: UUID) -> dict[str, Any]:
         "aggregate_type": message.aggregate_type,
         "aggregate_id": message.aggregate_id,
         "sequence": message.sequence,
-        "payload": message.body,
+        "payload": body,
         "headers": headers,
         "correlation_id": message.correlation_id,
         "causation_id": message.causation_id,
-        "size": len(message.body.encode()) + len(headers.encode()),
+        "size": len(body.encode()) + len(headers.encode()),
         "source": message.source,
         "event_id": message.event_id,
         "event_time": _event_time_of(message),

@@ -55,7 +55,8 @@ def argument_of(event):
     return json.loads(event_text(event))
 
 
-def test_the_payload_of_a_call_is_stored_under_the_tasks_name(shop, worker, ledger):
+def test_the_payload_of_a_call_is_stored_under_the_tasks_name(shop, worker, ledger, settings):
+    settings.OUTBOX_ENCRYPTION = {}
     task_id = ledger.delay({"n": 1}).id
     [message] = worker.read()
     assert message.acknowledged

@@ -43,6 +43,11 @@ from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.rotation import Census, Source, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with
+from django_outbox.event_types.call_arguments import (
+    encrypted_argument,
+    is_call,
+    is_encrypted_argument,
+)
 from django_outbox.event_types.plaintext import (
     is_plaintext,
     plaintext_fields,
@@ -77,6 +82,7 @@ from django_outbox.operations.personal_data.tokens import (
     renewed,
     secrets_in,
 )
+from django_outbox.parts import has_keyring
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 _NO_KEY = NeededKey("")
@@ -101,6 +107,8 @@ class _Row:
     is_unfinished: bool
     #: Whether it is a call, a task or a mail from before its encryption was turned on.
     has_plaintext: bool
+    #: Whether it is a call of a consumer task, whose whole payload the keyring should encrypt.
+    is_call: bool
     #: It reads the persons' keys of the row's whole batch at once.
     secrets: Secrets = field(repr=False)
 
@@ -217,7 +225,9 @@ class PayloadSource:
                     except (EncryptionError, MessageTooLarge) as error:
                         failures.append(UnchangedRow(pk, str(error)))
                     else:
-                        changes.append(Change(pk, (payload, row.index_tag, max(0, size + growth))))
+                        changes.append(
+                            Change(pk, (row.payload, row.index_tag, max(0, size + growth)))
+                        )
                 for batch in in_statements(changes, lambda change: change.new[-1]):
                     update_rows(fields, batch, task.using)
             return len(changes), failures
@@ -229,6 +239,7 @@ def _reencrypt_message(row: _Row, event_id: str | None, task: Task, contents: Co
     """Renew the row's payload and index tag in place, and return by how many bytes it has grown."""
     __traceback_hide__ = True
     # The checks of every migrate import this module, but write nothing.
+    from django_outbox.producer.packed import refuse_unstorable
     from django_outbox.producer.validation import byte_length, write_json
 
     payload, topic = row.payload, row.topic
@@ -251,6 +262,10 @@ def _reencrypt_message(row: _Row, event_id: str | None, task: Task, contents: Co
         growth -= byte_length(write_json(payload))
         if not is_own:
             _encrypt_received(row, canonical_id(event_id or ""))
+        if row.is_call and _is_plain_argument(payload):
+            place = topic, canonical_id(event_id or "")
+            payload = row.payload = encrypted_argument(write_json(payload), *place, task.using)
+            refuse_unstorable(database_for(task.using), topic, write_json(payload))
         if name := contents.plaintext_in(topic, payload):
             payload[name] = encrypted_content(
                 payload[name], name, topic, row.message_id, task.using
@@ -259,6 +274,10 @@ def _reencrypt_message(row: _Row, event_id: str | None, task: Task, contents: Co
     if is_own and task.index and (row.is_unfinished or _is_indexed(row)):
         row.index_tag = _new_tag(row, task.using)
     return growth
+
+
+def _is_plain_argument(payload: Any) -> bool:
+    return payload is not None and not is_encrypted_argument(payload)
 
 
 def _encrypt_received(row: _Row, event_id: str) -> None:
@@ -367,6 +386,9 @@ def _batch(
     # The condition is in the SELECT list instead of the WHERE clause, so that each batch is a
     # contiguous range of the primary key index.
     is_wanted = Q(topic__in=marked) | contents.messages
+    encrypts_calls = has_keyring()
+    if encrypts_calls:
+        is_wanted |= Q(named_consumer__isnull=False, source="")
     if marked:
         is_wanted |= Q(kind=Kind.RECEIVED)  # Its payload can be an event of another topic.
     is_wanted |= may_be_encrypted(
@@ -384,16 +406,28 @@ def _batch(
         unfinished = _unfinished(using)  # Only its deliveries show whether such an event waits.
     is_unfinished = Case(When(unfinished, then=True), default=False)
     found = rows.filter(pk__gte=listed[0][0]).values_list(
-        "pk", "message_id", "kind", "topic", "schema_version", payload, "index_tag", is_unfinished
+        "pk",
+        "message_id",
+        "kind",
+        "topic",
+        "schema_version",
+        payload,
+        "index_tag",
+        is_unfinished,
+        "source",
+        "named_consumer",
     )
     read = list(found[:fitting])
-    secrets = secrets_in((json.loads(text) for *_, text, _, _ in read if text), using)
+    secrets = secrets_in((json.loads(text) for _, _, _, _, _, text, *_ in read if text), using)
 
     def parsed() -> Iterator[_Row]:
         __traceback_hide__ = True
-        for pk, message_id, kind, topic, version, text, tag, waits in read:
+        for pk, message_id, kind, topic, version, text, tag, waits, source, consumer in read:
             stored = None if text is None else json.loads(text)
             has_plaintext = bool(contents.plaintext_in(topic, stored))
+            is_encrypted_call = encrypts_calls and is_call(topic, source, consumer)
+            if is_encrypted_call:
+                has_plaintext = _is_plain_argument(stored)
             yield _Row(
                 pk,
                 str(message_id),
@@ -404,6 +438,7 @@ def _batch(
                 tag,
                 waits,
                 has_plaintext,
+                is_encrypted_call,
                 secrets,
             )
 
