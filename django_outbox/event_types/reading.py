@@ -22,6 +22,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.wrapper import WRAPPER, wrap
+from django_outbox.event_types.call_arguments import with_decrypted_argument
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.plaintext import refuse_plaintext
 from django_outbox.event_types.registry import (
@@ -75,6 +76,13 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     __traceback_hide__ = True
     if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
         return reader(message) if may_decrypt else message
+    try:
+        message = with_decrypted_argument(
+            message
+        )  # It is no personal field, so every consumer gets it.
+    except _PERMANENT_ERRORS as error:
+        reason = f"{type(error).__name__}: {error}"
+        raise InvalidReceivedPayload(message.topic, message.schema_version, reason) from None
     if may_decrypt and message.is_received:
         message = _with_decrypted_envelope(message)
     newest = latest_version(message.topic)
