@@ -387,7 +387,7 @@ class MessageFlow(Flow[Chosen]):
         if selection := chosen.selection:
             plan[SELECTION] = selection.as_json()
             plan["after"] = selection.after
-            which = _("everything that matches: %s") % selection.describe()
+            which = _("everything that matches: %s") % described(selection)
             logged = _logged(selection, reach.all_consumers(chosen, among))
             return Start(plan, logged, partial(audit_selection, request, which, title, reason))
         plan["ids"] = list(chosen.ids)

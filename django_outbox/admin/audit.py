@@ -62,8 +62,8 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
     """Write a single entry in Django's admin log for an action that is not recorded row by row.
 
     ``what`` names the action, and ``which`` describes its target, such as a filter, dead letters or
-    a pause. The Python logger gets the entry's id instead of ``which``, because that text may
-    contain an aggregate id that identifies a person.
+    a pause. No erasure removes the entry, so describe a filter with ``described()``. The Python logger
+    gets only the entry's id.
     """
     with as_operator():
         entry = LogEntry.objects.create(

@@ -159,7 +159,7 @@ class LetterFlow(Flow[Chosen]):
         """Store the queue and the selection."""
         selection = chosen.selection
         named = ", ".join(map(str, selection.message_ids))
-        which = f"{chosen.queue}: {named or selection.describe()}"
+        which = f"{chosen.queue}: {named or described(selection)}"
         logged = f"{chosen.queue}: {described(selection)}"
         if consent.forgotten is Include.ALL:
             logged += ", including forgotten ones"

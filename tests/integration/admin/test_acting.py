@@ -205,7 +205,7 @@ def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
     assert (entry.object_id, entry.get_change_message()) == (None, f"Requeue: {REASON}")
 
 
-def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(browse, caplog):
+def test_the_admin_log_keeps_no_searched_text(browse, caplog):
     caplog.set_level("INFO", "django_outbox")
     make(aggregate_type="customer", aggregate_id="jeannette@example.com", last_error="n" * 250)
     client = browse("view", "requeue")
@@ -213,10 +213,10 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
     done = confirm(client, "requeue", everything(client, "requeue", query))
     assert "1 message requeued." in done.content.decode()
     [entry] = LogEntry.objects.all()
-    assert (
-        f"aggregate customer:jeannette@example.com, error containing '{'n' * 220}'"
-        in entry.change_message
-    )
+    logged = entry.object_repr + entry.change_message
+    assert "aggregate customer:" in logged
+    assert "jeannette" not in logged
+    assert "nnn" not in logged
     assert entry.pk in [getattr(record, "log_entry", None) for record in caplog.records]
     assert "jeannette" not in caplog.text
 

@@ -13,6 +13,7 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
 from django.urls import reverse
+from django.utils import timezone
 from django.utils.html import escape
 
 from django_outbox.models import ExternalCall, StoredDeadLetter
@@ -97,6 +98,16 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
         (f"{plant.dead_letter_queue}: {letters[0]}", "Requeue: mended"),
         (f"{plant.dead_letter_queue}: {letters[1]}", "Discard: OPS-118"),
     ]
+
+
+def test_the_admin_log_keeps_no_searched_text(browse, plant, letters):
+    address = f"{PAGE}?queue={plant.dead_letter_queue}&error=ValueErr"
+    client = browse("view", "requeue")
+    form = {"everything": "on", "shown_at": timezone.now().isoformat(), "action": "requeue"}
+    client.post(address, form | {"confirmed": "1", "reason": "fixed"})
+    entry = LogEntry.objects.get()
+    assert "error containing" in entry.object_repr
+    assert "ValueErr" not in entry.object_repr + entry.change_message
 
 
 def test_a_discard_warns_of_a_letter_that_was_requeued_after_its_preview(browse, plant, letters):
