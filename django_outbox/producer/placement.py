@@ -21,6 +21,7 @@ from django_outbox.databases import (
     compat,
     current_outbox,
     database_for,
+    is_secondary,
     outbox_alias,
     routed_alias,
     set_to,
@@ -58,7 +59,22 @@ def named(using: str | None) -> AbstractContextManager[None]:
 
 
 def database_to_write() -> Database:
-    """Return the database of the outbox for a new message. Call this before opening a transaction for it.
+    """Return the database of the outbox for a new task, call or mail. Call this before opening a transaction for it.
+
+    :raises WrongDatabase: Another outbox has a transaction too, and nothing says which is meant. Or as in
+        ``database_for_event()``.
+    """
+    database = database_for_event()
+    listed = outbox_settings().databases
+    if len(listed) > 1 and current_outbox() is None and not is_secondary(database.alias):
+        for alias in listed:
+            if alias != database.alias and _has_own_transaction(connections[alias]):
+                _refuse(database.alias, alias, "another open transaction")
+    return database
+
+
+def database_for_event() -> Database:
+    """Return the database of the outbox for a new event, whose aggregate can still reveal a mistake.
 
     :raises WrongDatabase: The named outbox belongs to a tenant that is not active, or as in
         ``database_to_change()``.
@@ -81,9 +97,9 @@ def database_to_change() -> Database:
     :raises WrongDatabase: Only another database has a transaction.
     """
     database = database_for(outbox_alias())
-    if _needs_check() and not _has_transaction(database.connection):
+    if _needs_check() and not has_transaction(database.connection):
         for other in connections.all(initialized_only=True):
-            if _has_transaction(other) and not (_is_replica(other.alias) or _is_ending(other)):
+            if has_transaction(other) and not (_is_replica(other.alias) or _is_ending(other)):
                 _refuse(database.alias, other.alias, "the open transaction")
     return database
 
@@ -109,7 +125,8 @@ def _needs_check() -> bool:
     return choice is None or not choice.is_named
 
 
-def _has_transaction(connection: BaseDatabaseWrapper) -> bool:
+def has_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has a transaction, apart from that of a ``TestCase``."""
     if not uses_sql(connection):
         return database_for(connection.alias).is_in_transaction
     if compat.in_atomic_block(connection):
@@ -117,10 +134,19 @@ def _has_transaction(connection: BaseDatabaseWrapper) -> bool:
     return connection.connection is not None and not compat.autocommits(connection)
 
 
+def _has_own_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has another transaction than that of ``ATOMIC_REQUESTS``."""
+    return has_transaction(connection) and not _has_only_the_requests(connection)
+
+
+def _has_only_the_requests(connection: BaseDatabaseWrapper) -> bool:
+    is_of_request = connection.settings_dict["ATOMIC_REQUESTS"]
+    return bool(is_of_request) and compat.blocks_outside_tests(connection) == 1
+
+
 def _is_ending(connection: BaseDatabaseWrapper) -> bool:
     """Return whether this is only an ``ATOMIC_REQUESTS`` transaction, and another database has committed."""
-    is_of_request = connection.settings_dict["ATOMIC_REQUESTS"]
-    return is_of_request and compat.blocks_outside_tests(connection) == 1 and runs_commit_hooks()
+    return _has_only_the_requests(connection) and runs_commit_hooks()
 
 
 def runs_commit_hooks(connection: BaseDatabaseWrapper | None = None) -> bool:

@@ -39,7 +39,7 @@ from django_outbox.messages import HeaderValue, Message
 from django_outbox.models import OutboxMessage, Reply
 from django_outbox.producer.enqueuing import enqueue
 from django_outbox.producer.event import NO_PAYLOAD, named_by_class, version_of
-from django_outbox.producer.placement import database_to_write
+from django_outbox.producer.placement import database_for_event
 from django_outbox.producer.validation import (
     Aggregate,
     aggregate_of,
@@ -151,7 +151,7 @@ def reply(
     run = current_run() or Run(current_context().consumer or _OUTSIDE)
     is_in_tenant = tenant_of(message) in (None, current_tenant())
     with nullcontext() if is_in_tenant else in_tenant_of(message), caused_by(run.sender, message):
-        database = database_to_write()
+        database = database_for_event()
         if not uses_sql(database.connection):
             raise NotSupportedError(_NOT_ON_MONGODB)
         content = _Content(topic, payload, schema_version, aggregate, sequence)

@@ -24,7 +24,7 @@ from django_outbox.messages import HeaderValue, read_json
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer.cancelling import write_with_key
-from django_outbox.producer.placement import database_to_write, runs_commit_hooks
+from django_outbox.producer.placement import database_for_event, runs_commit_hooks
 from django_outbox.signals import message_enqueued
 
 OnConflict = Literal["raise", "ignore"]
@@ -42,7 +42,7 @@ def require_transaction(topic: str) -> Database:
     ``topic`` is used only in the error message. In async code, which never has a transaction, the
     error is Django's ``SynchronousOnlyOperation`` instead.
     """
-    database = database_to_write()
+    database = database_for_event()
     refuse_other_thread(database)
     if not database.is_in_transaction:
         _refuse(database, topic)

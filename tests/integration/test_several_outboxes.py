@@ -245,6 +245,28 @@ def test_test_cases_requests_and_replicas_cause_no_alarm(listed, settings, monke
     assert stored() == [3, 0]
 
 
+@pytest.mark.parametrize("write", [mail, django_task])
+def test_a_task_or_mail_in_the_transactions_of_two_outboxes_must_name_one(listed, write):
+    with transaction.atomic(), transaction.atomic(using=OTHER):
+        with pytest.raises(WrongDatabase, match=f"using_outbox\\('{OTHER}'\\)"):
+            write()
+        assert stored() == [0, 0]
+        for alias in ("default", OTHER):
+            with using_outbox(alias):
+                write()
+    assert stored() == [1, 1]
+
+
+@pytest.mark.parametrize("write", [mail, django_task])
+def test_only_the_transaction_of_a_request_is_no_rival(listed, monkeypatch, write):
+    monkeypatch.setitem(connections[OTHER].settings_dict, "ATOMIC_REQUESTS", True)
+    with transaction.atomic(using=OTHER), transaction.atomic():
+        write()
+        with transaction.atomic(using=OTHER), pytest.raises(WrongDatabase):
+            write()
+    assert stored() == [1, 0]
+
+
 @pytest.mark.django_db(databases=["default", OTHER], transaction=True)
 def test_on_commit_causes_no_alarm_while_the_request_has_another_transaction(listed, monkeypatch):
     monkeypatch.setitem(connections[OTHER].settings_dict, "ATOMIC_REQUESTS", True)
