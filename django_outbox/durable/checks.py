@@ -311,8 +311,7 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
     if locking:
         yield unsuitable_task_class(
             locking,
-            "take a lock when they are called. If the transaction is rolled back, the task never runs and"
-            " the lock is not released.",
+            "take a lock that a rollback would not release, so a call in a transaction raises an error.",
             "List these tasks in OUTBOX['CELERY']['EXCLUDE'], or call them only from on_commit callbacks.",
         )
     waiting = [

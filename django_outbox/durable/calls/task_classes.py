@@ -19,6 +19,7 @@ from django.db import transaction
 
 from django_outbox.brokers.celery.state import resending, uses_outbox
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
 
@@ -87,6 +88,22 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         return super().apply_async_on_commit(*args, **kwargs)
 
 
+class _LocksOutsideTransactions(Task):  # type: ignore[type-arg] # generic in the stubs only
+    """The first base of a task whose class takes a lock when it is called."""
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Refuse a call that a rollback would remove, because its lock would stay and drop later calls."""
+        from django_outbox.producer.placement import has_transaction
+
+        if has_transaction(transaction.get_connection(outbox_alias())) and _would_be_stored(self):
+            raise ImproperlyConfiguredOutbox(
+                f"The task {self.name!r} takes a lock that a rollback would not release, so it cannot be"
+                " called in a transaction. Call it from an on_commit callback, or list it in"
+                " OUTBOX['CELERY']['EXCLUDE']."
+            )
+        return super().apply_async(*args, **kwargs)
+
+
 def is_for_outbox(app: Any, task: str) -> bool:
     """Return whether ``DURABLE`` covers the task, or its app sends all calls through the outbox."""
     if uses_outbox(app):
@@ -97,7 +114,12 @@ def is_for_outbox(app: Any, task: str) -> bool:
 
 
 def _is_stored_now(task: Any) -> bool:
-    """Return whether ``delay_on_commit`` should store the call in the outbox now.
+    """Return whether ``delay_on_commit`` should store the call in the outbox now."""
+    return not takes_a_lock(task) and _would_be_stored(task)
+
+
+def _would_be_stored(task: Any) -> bool:
+    """Return whether a call would now be stored in the outbox.
 
     The result is False if the call would bypass the outbox. It is also False if the caller's
     transaction is in another database than the outbox, because the relay could then send the task
@@ -144,6 +166,8 @@ def adapt(task: Any) -> None:
     Celery's ``delay_on_commit``, because a rollback would not undo the override's side effects. The
     check W073 reports such a class.
     """
+    if takes_a_lock(task) and not isinstance(task, _LocksOutsideTransactions):
+        rebase(task, _LocksOutsideTransactions, type(task))
     if not isinstance(task, Task) or isinstance(task, _RetriesDirectly):
         return
     is_safe = isinstance(task, DjangoTask) and not acts_when_called(task)
