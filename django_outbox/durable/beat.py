@@ -1,16 +1,21 @@
-"""End a beat that cannot encrypt its durable calls. It would drop them all, and still look healthy."""
+"""End a beat that cannot encrypt its durable calls. It would drop them all, and still look healthy.
+
+Nothing would restart the beat of ``worker -B``, so that one waits for a key provider that is down.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from time import sleep
 from typing import Any, Final
 
 from django.apps import apps
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.brokers.celery.log import logger
 from django_outbox.brokers.celery.state import is_worker
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
@@ -19,6 +24,9 @@ from django_outbox.encryption.conf import DEFAULT, keyring
 from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.keys.fingerprints import known_fingerprints, verify_for_writing
 from django_outbox.parts import has_keyring
+
+#: The seconds between two attempts to reach a key provider.
+_AGAIN: Final = 5.0
 
 _is_beat: Final = ContextVar("django_outbox_beat", default=False)
 
@@ -48,13 +56,32 @@ def _others_have_keyring(alias: str) -> bool:
     return any(each.ring == DEFAULT and each.destroyed_at is None for each in rows)
 
 
+def _wait_for_provider() -> None:
+    """Return when the keyring is loaded. The process then keeps it during later outages."""
+    while True:
+        try:
+            keyring()
+        except EncryptionError as error:
+            if not provider_outage(error):
+                return  # A call that needs the keys raises it again.
+            logger.warning(
+                "Beat waits for the keys with which it encrypts calls: %s",
+                error,
+                extra={"event": "keys_reload_failed", "keyring": DEFAULT},
+            )
+            sleep(_AGAIN)
+        else:
+            return
+
+
 @contextmanager
 def ending_beat_without_keys() -> Iterator[None]:
     """Make an ``EncryptionError`` in the block end beat, if beat is the caller."""
     try:
+        if _is_beat.get() and is_worker() and has_keyring():
+            _wait_for_provider()
         yield
     except EncryptionError as error:
-        # Nothing would restart the beat of "worker -B" after the outage.
         if not _is_beat.get() or (is_worker() and provider_outage(error)):
             raise
         raise BeatLacksKeys(

@@ -19,7 +19,7 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from django_outbox import Unique, enqueue
-from django_outbox.contrib.celery import send_through_outbox, send_with_key
+from django_outbox.contrib.celery import OutboxTask, send_through_outbox, send_with_key
 from django_outbox.databases import connection_cache
 from django_outbox.databases.compat import commit_callbacks
 from django_outbox.databases.connecting import may_have_ended
@@ -27,7 +27,12 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.durable import beat
 from django_outbox.durable.calls import side_connection
 from django_outbox.encryption.keys import fingerprints
-from django_outbox.exceptions import CallNotStored, MessageTooLarge, RejectMessage
+from django_outbox.exceptions import (
+    CallNotStored,
+    ImproperlyConfiguredOutbox,
+    MessageTooLarge,
+    RejectMessage,
+)
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from tests.support.celery_apps import no_app_stays
 from tests.support.databases import (
@@ -584,11 +589,12 @@ class UnreachableKeys:
 
 
 @pytest.mark.parametrize("is_embedded", [True, False])
-def test_an_outage_of_the_keys_ends_only_a_beat_that_can_be_restarted(
+def test_an_outage_of_the_keys_ends_a_separate_beat_and_delays_that_of_a_worker(
     durable, task, settings, monkeypatch, is_embedded
 ):
     monkeypatch.setattr("django_outbox.brokers.celery.state._is_worker", is_embedded)
     usual, down = settings.OUTBOX_ENCRYPTION, f"{__name__}.UnreachableKeys"
+    monkeypatch.setattr(beat, "sleep", lambda _: setattr(settings, "OUTBOX_ENCRYPTION", usual))
     durable.configure(DURABLE=["shop.#"])
     service, context = Service(durable.app, scheduler_cls=Scheduler), copy_context()
     context.run(beat.verify_keys, service)
@@ -596,9 +602,41 @@ def test_an_outage_of_the_keys_ends_only_a_beat_that_can_be_restarted(
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": {"BACKEND": down}}}
     with nullcontext() if is_embedded else pytest.raises(beat.BeatLacksKeys):
         context.run(service.scheduler.apply_entry, entry)
-    settings.OUTBOX_ENCRYPTION = usual
-    context.run(service.scheduler.apply_entry, entry)
-    assert (durable.work(), booked()) == ([], [1])
+    assert (durable.work(), booked()) == ([], [1] if is_embedded else [])
+
+
+class QueueOnce(DjangoTask):
+    """Like the class of celery-once, it drops a call while an earlier one has not run."""
+
+    __module__ = "celery_once.tasks"
+    is_locked = False
+
+    def apply_async(self, *args, **kwargs):
+        if self.is_locked:
+            return None
+        self.is_locked = True
+        return super().apply_async(*args, **kwargs)
+
+
+@pytest.mark.parametrize("base", [QueueOnce, type("Reviewed", (QueueOnce, OutboxTask), {})])
+def test_a_call_that_takes_a_lock_is_refused_where_a_rollback_would_leave_it(durable, base):
+    once = durable.task("shop.once", base=base)(book)
+    with transaction.atomic():
+        with pytest.raises(ImproperlyConfiguredOutbox, match="EXCLUDE"):
+            once.delay(1)
+        once.delay_on_commit(2)
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        once.delay_on_commit(3)
+    assert (durable.work(), booked()) == ([], [3])
+
+
+def test_an_excluded_task_takes_its_lock_in_a_transaction(durable):
+    once = durable.task("shop.once", base=QueueOnce)(book)
+    durable.configure(DURABLE=["#"], EXCLUDE=["shop.once"])
+    with transaction.atomic():
+        once.delay(1)
+    assert durable.work() == ["shop.once"]
 
 
 def test_an_empty_id_revokes_nothing(durable, task):
