@@ -1,10 +1,12 @@
 """Personal members from enqueue to handler: sealed where they rest and travel, open where they are used."""
 
 import json
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
 from io import StringIO
+from typing import Annotated
 from uuid import uuid4
 
+import msgspec
 import pydantic
 import pytest
 from django.core.management import call_command
@@ -356,6 +358,26 @@ def test_an_unregistered_subclass_that_annotates_more_personal_fields_is_refused
     assert RARE not in str(caught.value)
     assert not OutboxMessage.objects.exists()
     enqueued(WithGreeting(id=1, name=RARE))
+    assert RARE not in stored_text()
+
+
+PERSONAL = Annotated[str, msgspec.Meta(extra_json_schema={"x-gdpr-sensitive": True})]
+
+
+def struct(name, fields, bases=(msgspec.Struct,)):
+    return msgspec.defstruct(name, fields, bases=bases, rename="camel")
+
+
+@pytest.mark.parametrize("make", [struct, make_dataclass])
+def test_a_nested_subclass_that_annotates_more_personal_fields_is_refused(database, make):
+    buyer = make("Buyer", [("id", int)])
+    person = make("Person", [("name", PERSONAL)], bases=(buyer,))
+    order = make("Order", [("all_buyers", list[buyer]), ("payer", person)])
+    forget_event_type(TOPIC, 1)
+    event_type(TOPIC)(order)
+    with pytest.raises(InvalidPayload, match="with the type Person"):
+        enqueued(order([person(1, RARE)], person(1, RARE)))
+    enqueued(order([buyer(1)], person(1, RARE)))
     assert RARE not in stored_text()
 
 
