@@ -145,7 +145,7 @@ _BLOCKING = f"UNION ALL SELECT aggregate_type, aggregate_id, {{columns}} {_DEAD}
 _HAS_NO_READER = f"last_cause IN ({', '.join(repr(each.value) for each in UNROUTABLE_CAUSES)})"
 # Any other blocking dead message blocks all topics of its aggregate. Unroutable messages of that
 # aggregate are therefore ordered together with the others.
-_APART = "unroutable_since IS NOT NULL"
+_APART = "unroutable_at IS NOT NULL"
 _APART_FROM_DEAD = f"""
 {_APART} AND (aggregate_type, aggregate_id)
     NOT IN (SELECT {{hint}} aggregate_type, aggregate_id {_DEAD} AND NOT {_HAS_NO_READER})
@@ -256,7 +256,7 @@ ORDER BY aggregate_id, id
 """
 _OTHERS = """
 SELECT * FROM (
-    SELECT id, status, topic, unroutable_since, last_cause, {can_block} AS can_block {of_aggregate}
+    SELECT id, status, topic, unroutable_at, last_cause, {can_block} AS can_block {of_aggregate}
     LIMIT {rows}
 ) AS first_rows
 """
@@ -606,7 +606,7 @@ MESSAGE_COLUMNS = (
 )
 #: The columns that a claim returns. JSON columns are read as text, so that the payload is sent
 #: exactly as it is stored, without being decoded. ``unroutable_for`` is computed: it is the number
-#: of seconds since ``unroutable_since``. So is ``found``, which is the same in every row.
+#: of seconds since ``unroutable_at``. So is ``found``, which is the same in every row.
 CLAIMED_COLUMNS = (
     *("id", "attempts", "size", "unroutable_for", "last_attempt", "routed_to", "found"),
     *MESSAGE_COLUMNS,

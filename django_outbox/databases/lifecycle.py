@@ -130,16 +130,16 @@ RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
 EXPIRED = f"status = 'discarded', last_cause = '{Cause.EXPIRED}', last_error = '{EXPIRED_REASON}'"
 #: The assignments for a failed attempt. The fields of ``FailedAttempt`` are available as columns.
 #: The attempts of an unroutable message do not count, except for the first, which keeps the row
-#: busy so that later rows cannot overtake it. An ``unroutable_since`` from before a requeue, which
+#: busy so that later rows cannot overtake it. An ``unroutable_at`` from before a requeue, which
 #: resets attempts to 0, is overwritten. Keep this order, because MySQL lets later assignments see
 #: earlier ones.
 FAILED = """
 last_error = reason, last_cause = cause, last_attempt = nullif(attempt, ''),
 status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
 available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
-unroutable_since = CASE
-    WHEN is_charged = 1 THEN unroutable_since
-    WHEN attempts - refund > 1 THEN coalesce(unroutable_since, {now})
+unroutable_at = CASE
+    WHEN is_charged = 1 THEN unroutable_at
+    WHEN attempts - refund > 1 THEN coalesce(unroutable_at, {now})
     ELSE {now}
 END,
 attempts = attempts - refund - CASE WHEN is_charged = 0 AND attempts - refund > 1 THEN 1 ELSE 0 END

@@ -13,7 +13,7 @@ from typing import Any
 from django.db import router, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import AddField, AddIndex, AlterModelTable, CreateModel
+from django.db.migrations import AddField, AddIndex, AlterField, AlterModelTable, CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -267,6 +267,31 @@ class AddMissingField(AddField):
         # SQLite copies the table with several statements.
         is_copied = connection.vendor == "sqlite"
         with transaction.atomic(connection.alias) if is_copied else nullcontext():
+            super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+class RenameColumn(AlterField):
+    """Give a nullable field another ``db_column``, unless an interrupted run has done that."""
+
+    def database_forwards(
+        self,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+    ) -> None:
+        connection: Any = schema_editor.connection
+        model = to_state.apps.get_model(app_label, self.model_name)
+        old_model = from_state.apps.get_model(app_label, self.model_name)
+        old = old_model._meta.get_field(self.name).column
+        new = model._meta.get_field(self.name).column
+        if connection.vendor == "mongodb":
+            if router.allow_migrate_model(connection.alias, model):
+                collection = connection.get_collection(model._meta.db_table)
+                collection.update_many({old: {"$ne": None}}, {"$rename": {old: new}})
+        elif self.allow_migrate_model(connection.alias, model) and (
+            compat.collects_sql(schema_editor) or new not in _columns_of(model, connection)
+        ):
             super().database_forwards(app_label, schema_editor, from_state, to_state)
 
 

@@ -163,7 +163,7 @@ SET {lifecycle.claiming("{now} + INTERVAL %s MICROSECOND")}
 WHERE id IN {{ids}}
 """
 _READ = "SELECT {columns} FROM {table} WHERE id IN {ids}"
-_AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_since, {NOW}) / 1000000"}
+_AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_at, {NOW}) / 1000000"}
 
 _LIMIT_IDLING = "SET @django_outbox_idling = @@SESSION.wait_timeout, SESSION wait_timeout = %s"
 _RESTORE_IDLING = "SET SESSION wait_timeout = @django_outbox_idling"

@@ -361,7 +361,7 @@ _AS = {
     "payload": "message.payload::text",
     "headers": "message.headers::text",
     "created_at": MICROSECONDS.format("message.created_at"),
-    "unroutable_for": "date_part('epoch', clock_timestamp() - message.unroutable_since)",
+    "unroutable_for": "date_part('epoch', clock_timestamp() - message.unroutable_at)",
 }
 
 # These settings apply only to the claim's transaction. The timeouts keep a relay from waiting

@@ -90,7 +90,7 @@ WHERE id IN (
 RETURNING {returning}
 """
 
-_AS = {"unroutable_for": "(julianday('NOW') - julianday(unroutable_since)) * 86400.0"}
+_AS = {"unroutable_for": "(julianday('NOW') - julianday(unroutable_at)) * 86400.0"}
 
 _INSERT_PROCESSED = """
 INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)

@@ -280,7 +280,7 @@ started_at = CASE WHEN %s THEN started_at END, last_attempted_at = CASE WHEN %s 
 _RETRY: Final = f"""
 UPDATE {{table}} {{primary}} SET {_UNMARK}, attempts = %s, last_error = %s, last_cause = %s,
     available_at = {{later}}, overdue_attempt = NULL,
-    unroutable_since = CASE WHEN %s THEN coalesce(unroutable_since, {{now}}) WHEN %s THEN unroutable_since END,
+    unroutable_at = CASE WHEN %s THEN coalesce(unroutable_at, {{now}}) WHEN %s THEN unroutable_at END,
     {_SETTLED}
 """
 _END: Final = f"""

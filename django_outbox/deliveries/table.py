@@ -241,7 +241,7 @@ class DeliveryTable(ABC):
             "message_columns": ", ".join(f"message.{column}" for column in DELIVERED_COLUMNS),
             "until_not_before": self._seconds_until("not_before"),
             "until_available": self._seconds_until("available_at"),
-            "since_unroutable": f"-{self._seconds_until('anchor.unroutable_since')}",
+            "since_unroutable": f"-{self._seconds_until('anchor.unroutable_at')}",
             "was_attempted": "anchor.started_at IS NOT NULL",
             "is_blocked": self._has_status("blocked"),
             "still_blocked": "status = 'blocked'",

@@ -355,7 +355,7 @@ WITH consumer AS MATERIALIZED (
         SELECT id FROM {{table}}
         WHERE message_id = %s AND destination_id = (TABLE consumer) AND {_IS_DUE_AND_UNCLAIMED}
             AND {IS_NEW_CALL} AND attempts = 0 AND NOT was_interrupted
-            AND requeues IS NULL AND unroutable_since IS NULL
+            AND requeues IS NULL AND unroutable_at IS NULL
         {{skip_locked}}
     ) RETURNING {_STARTED}
 )

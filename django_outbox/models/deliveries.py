@@ -187,7 +187,7 @@ class Delivery(models.Model):
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
     # For a publisher: when it first reported the message as unroutable, since the last requeue.
     unroutable_since = models.DateTimeField(
-        _("unroutable since"), null=True, blank=True, editable=False
+        _("unroutable since"), null=True, blank=True, editable=False, db_column="unroutable_at"
     )
 
     # The number of its last failure in ``Outage.failures``, or NULL if it has had none.

@@ -201,7 +201,7 @@ class OutboxMessage(models.Model):
     # When the message was first found unroutable after it was enqueued or requeued. A settle does not
     # clear it, so it is meaningless if the message is not pending or has no attempts.
     unroutable_since = models.DateTimeField(
-        _("unroutable since"), null=True, blank=True, editable=False
+        _("unroutable since"), null=True, blank=True, editable=False, db_column="unroutable_at"
     )
     index_tag = models.CharField(
         _("index tag"), max_length=100, blank=True, db_default="", editable=False
@@ -220,7 +220,9 @@ class OutboxMessage(models.Model):
     )
     # After a requeue or a pause, available_at is early to keep the order, so the waiting time is measured
     # from here.
-    requeued_at = models.DateTimeField(_("requeued at"), null=True, blank=True, editable=False)
+    requeued_at = models.DateTimeField(
+        _("requeued at"), null=True, blank=True, editable=False, db_column="last_requeued_at"
+    )
     # Set by a replay. Such a message gets no new deliveries to webhook endpoints.
     replayed_at = models.DateTimeField(_("replayed at"), null=True, blank=True, editable=False)
     # Set while an operator's discard lasts. A message without it cannot be restored.

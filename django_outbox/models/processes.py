@@ -68,8 +68,6 @@ class RelayProcess(models.Model):
     seen_at = models.DateTimeField(_("seen at"), db_default=DatabaseNow())
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
     version = models.CharField(_("version"), max_length=32, blank=True, db_default="")
-    # Unused. Web processes of 0.10.0 still select it during the upgrade, so a later release can drop it.
-    features = models.CharField(_("features"), max_length=255, blank=True, db_default="")
     topics = models.TextField(_("topics"), blank=True, default="", db_default="")
     published = models.BigIntegerField(_("published"), default=0, db_default=0)
     failed = models.BigIntegerField(_("failed attempts"), default=0, db_default=0)

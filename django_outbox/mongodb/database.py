@@ -360,7 +360,7 @@ class MongoDB(Database):
             has_unsent = self._collection("django_outbox_unsentevent").find_one(session=session)
         for document in documents:
             document["found"] = HAS_UNSENT if has_unsent else 0
-            since = document["unroutable_since"]
+            since = document["unroutable_at"]
             document["unroutable_for"] = since and (now - since).total_seconds()
         return [[document[column] for column in CLAIMED_COLUMNS] for document in documents]
 
@@ -689,9 +689,9 @@ def _failed(message: lifecycle.FailedAttempt) -> list[dict[str, Any]]:
         changes["available_at"] = {"$add": ["$$NOW", round(message.delay * 1000)]}
     if not message.is_charged:
         was_tried = {"$gt": ["$attempts", 1]}
-        since = {"$cond": [was_tried, {"$ifNull": ["$unroutable_since", "$$NOW"]}, "$$NOW"]}
+        since = {"$cond": [was_tried, {"$ifNull": ["$unroutable_at", "$$NOW"]}, "$$NOW"]}
         attempts = {"$cond": [was_tried, {"$subtract": ["$attempts", 1]}, "$attempts"]}
-        changes |= {"unroutable_since": since, "attempts": attempts}
+        changes |= {"unroutable_at": since, "attempts": attempts}
     return [{"$set": {"attempts": {"$subtract": ["$attempts", message.refund]}}}, {"$set": changes}]
 
 

@@ -7,14 +7,16 @@ from uuid import uuid4
 
 import pytest
 from django.apps import apps
+from django.db.migrations.loader import MigrationLoader
 
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import Stage, Work, is_revoked_call, stage_of
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.messages.changes import RESTORE
-from tests.support.databases import on_every_database, on_every_database_and_mongodb
+from tests.support.databases import on_every_database, on_every_database_and_mongodb, on_mongodb
 
 migration = import_module("django_outbox.migrations.0053_convert_states")
+last_migration = import_module("django_outbox.migrations.0059_convert_late_states")
 DUE = datetime(2026, 2, 28, 23, 59, 58, 123_000, tzinfo=UTC)
 PARKED = DUE.replace(year=9226)
 NOTHING = {"last_cause": "", "discard_reason": None}
@@ -34,7 +36,7 @@ ERRORS = [
 ]
 
 
-def convert(database):
+def convert(database, migration=migration):
     for _ in range(2):  # An interrupted run is repeated.
         migration.convert(apps, SimpleNamespace(connection=database.connection))
 
@@ -158,10 +160,35 @@ def test_a_call_that_an_early_release_has_discarded_can_still_be_restored(databa
 
 @on_every_database
 @pytest.mark.parametrize("topic", ["order.placed", "django-task.default.pay", "durable-task.pay"])
-def test_what_an_old_web_process_cancels_after_the_migration_is_never_restored(database, topic):
+def test_what_a_web_process_cancels_during_the_upgrade_is_never_restored(database, topic):
     ended = {"topic": topic, "status": "discarded", "last_error": migration.CANCELLED}
     delivery(message(**ended).message_id, **ended)
     message(**ended, discarded_at=DUE, discard_reason="An operator came first.")
+    convert(database, last_migration)
     assert not OutboxMessage.objects.filter(RESTORE.takes).exists()
     assert not Delivery.objects.filter(may(Verb.RESTORE, Delivery)).exists()
     assert not Delivery.objects.filter(is_revoked_call(Delivery)).exists()
+
+
+@on_every_database
+def test_a_revoke_and_a_pause_during_the_upgrade_are_converted(database):
+    call = message(kind="durable_task", payload={"revoked": 1}, available_at=PARKED)
+    delivery(available_at=PARKED)
+    convert(database, last_migration)
+    call.refresh_from_db()
+    assert stage_of(Work(call)) is Stage.WITHDRAWN
+    for model in (OutboxMessage, Delivery):
+        assert model.objects.values_list("available_at", "is_paused").get() == (DUE, True)
+
+
+@pytest.mark.slow
+@on_mongodb
+def test_the_renamed_fields_of_documents_keep_their_values(database):
+    message()
+    documents = database.connection.get_collection(OutboxMessage._meta.db_table)
+    documents.update_many({}, {"$set": {"requeued_at": DUE, "unroutable_since": DUE}})
+    loader = MigrationLoader(None)
+    before = loader.project_state(("django_outbox", "0057_spare_ids"))
+    with database.connection.schema_editor() as editor:
+        loader.get_migration("django_outbox", "0058_stop_earlier_releases").apply(before, editor)
+    assert OutboxMessage.objects.values_list("requeued_at", "unroutable_since").get() == (DUE, DUE)

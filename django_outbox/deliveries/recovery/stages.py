@@ -12,7 +12,6 @@ from enum import StrEnum, auto
 from typing import Any, Final, NamedTuple
 
 from django.db.models import BooleanField, Case, Expression, OuterRef, Q, Subquery, When
-from django.db.models.functions import Coalesce
 from django.db.models.lookups import IsNull
 
 from django_outbox.causes import CANCELLING_CAUSES, Cause
@@ -114,23 +113,6 @@ class _HasRevoke(Expression):
         return is_revoked.resolve_expression(*args, **kwargs)
 
 
-def _is_message_cancelled(work: Work) -> bool:
-    message = work.message
-    is_explained = message.discarded_at is not None or message.last_cause == Cause.EXPIRED
-    return message.status == Status.DISCARDED and not is_explained
-
-
-class _IsMessageCancelled(Expression):
-    """Whether a delivery's message is discarded, although it has not expired and no operator has done that."""
-
-    def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
-        is_cancelled = Q(~Q(last_cause=Cause.EXPIRED), status=Status.DISCARDED, discarded_at=None)
-        # In a WHERE clause, the status could make the database read all discarded messages.
-        own = OutboxMessage.objects.filter(message_id=OuterRef("message_id"))
-        found = own.values_list(Case(When(is_cancelled, then=True), default=False))
-        return Coalesce(Subquery(found[:1]), False).resolve_expression(*args, **kwargs)
-
-
 def _starts_with(column: str, *starts: str) -> Fact:
     where = Q(*((f"{column}__startswith", start) for start in starts), _connector=Q.OR)
     return Fact(where, lambda work: getattr(work.row, column).startswith(starts))
@@ -156,8 +138,6 @@ HAS_REVOKE: Final = Fact(Q(revoked_at__isnull=False), _is_revoked)
 #: For messages: nothing has failed, and nobody has replayed it.
 HAS_NO_ERROR: Final = _all(_has("last_error", ""), _has("replayed_at", None))
 _CANCELLED: Final = _any(*(_has("last_cause", cause) for cause in CANCELLING_CAUSES))
-#: A cancellation ends a message together with its deliveries, so either row can tell.
-_MESSAGE_CANCELLED: Final = Fact(Q(_IsMessageCancelled(BooleanField())), _is_message_cancelled)
 #: Whether the work has never been attempted, whatever its stage is now.
 NEVER_ATTEMPTED: Final[dict[Table, Fact]] = {
     # A release, an outage and a requeue can all reset ``attempts``, but a claim leaves ``leased_by``.
@@ -208,7 +188,7 @@ _STAGES: Final[dict[Table, dict[tuple[str, ...], dict[Stage, Fact]]]] = {
         },
         (Status.DISCARDED,): {
             Stage.PLACEHOLDER: _has("last_cause", Cause.NOT_STORED),
-            Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED, _MESSAGE_CANCELLED),
+            Stage.WITHDRAWN: _any(_CANCELLED, _REVOKED),
             Stage.STOPPED: _has("last_cause", Cause.STOPPED),
             Stage.EXPIRED: _has("last_cause", Cause.EXPIRED),
             Stage.DISCARDED_INTERRUPTED: WAS_INTERRUPTED,
@@ -249,8 +229,7 @@ def in_stage(table: Table, *stages: Stage) -> Q:
 
 def is_revoked_call(table: Table) -> Q:
     """Return a filter for the calls that will not run, because the application has revoked them."""
-    has_revoke = _REVOKED if table is Delivery else HAS_REVOKE
-    return in_stage(table, Stage.REVOKED, Stage.WITHDRAWN) & has_revoke.where & ~_CANCELLED.where
+    return in_stage(table, Stage.REVOKED, Stage.WITHDRAWN) & ~_CANCELLED.where
 
 
 def was_cancelled(message: OutboxMessage) -> bool:

@@ -337,15 +337,12 @@ REQUEUE = Action(
 )
 #: The requeue of messages whose ids the operator has given.
 REQUEUE_NAMED = replace(REQUEUE, change=_requeue_named, takes=REQUEUE.takes | IF_NAMED)
-#: Nothing has tried the message or named a cause, yet it has an error. Only a cancellation by a web process
-#: of 0.10.0 does that, which can come after both ``migrate`` and an operator's discard.
-_IS_UNEXPLAINED = Q(~Q(last_error=""), attempts=0, leased_by="", last_cause="")
 #: The requeue of discarded work. It is a separate action, so that no other requeue undoes a discard.
 RESTORE = Action(
     REQUEUE.name,
     Verb.RESTORE,
     _restore,
-    may(Verb.RESTORE, OutboxMessage) & Q(~_IS_UNEXPLAINED, discarded_at__isnull=False),
+    may(Verb.RESTORE, OutboxMessage) & Q(discarded_at__isnull=False),
     (Status.DISCARDED,),
     skips=skipped_by_requeue,
 )

@@ -30,7 +30,7 @@ def test_the_work_of_a_claim_does_not_grow_with_the_messages_that_back_off(
     database, are_unroutable
 ):
     limits = replace(LIMITS, unroutable_apart=are_unroutable, blocking=TopicSelection.only(["#"]))
-    columns = {"unroutable_since": "'2020-01-01 00:00:00'"} if are_unroutable else {}
+    columns = {"unroutable_at": "'2020-01-01 00:00:00'"} if are_unroutable else {}
     if database.vendor == "postgresql":
         with connection.cursor() as cursor:
             cursor.execute(f"VACUUM ANALYZE {database.table}")

@@ -67,7 +67,7 @@ def test_the_rollback_guard_understands_every_operation():
     understood = (
         *(migrations.CreateModel, migrations.AddField),
         *(migrations.AddIndex, migrations.AddConstraint, migrations.AlterModelOptions),
-        migration_operations.OnPostgreSQL,
+        *(migration_operations.OnPostgreSQL, migration_operations.RenameColumn),
     )
     assert sorted(
         f"{migration}: {operation.describe()}"
@@ -83,6 +83,7 @@ def test_the_rollback_guard_understands_every_operation():
         "django_outbox.0055_unique_lane_offset: Raw Python operation",
         "django_outbox.0055_unique_lane_offset: Remove constraint django_outbox_quota_lanes from model quota",
         "django_outbox.0056_remove_lane_offset: Remove field lane_offset from quota",
+        "django_outbox.0058_stop_earlier_releases: Remove field features from relayprocess",
     ]
 
 
