@@ -93,6 +93,7 @@ class OutboxConfig(AppConfig):
         pre_migrate.connect(on_use("operations.upgrading.refuse_earlier_processes"), sender=self)
         pre_migrate.connect(on_use("operations.deploying.before_migrate"), sender=self)
         post_migrate.connect(on_use("operations.deploying.after_migrate"), sender=self)
+        post_migrate.connect(on_use("operations.upgrading.report_changes"), sender=self)
         pre_save.connect(on_use("operations.loading.make_room"), self.get_model("Destination"))
         pre_save.connect(
             on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")

@@ -1,4 +1,4 @@
-"""Keep ``migrate`` from upgrading the tables while a relay or worker of an earlier release runs.
+"""Keep ``migrate`` from upgrading beside an earlier release's processes, and let it say what traffic will meet.
 
 A recent heartbeat does not prove that a process runs. It may have been killed, or the database may be a
 restored copy. So ``migrate`` waits until the heartbeat is either renewed or too old, and refuses only
@@ -7,6 +7,7 @@ if it is renewed.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from datetime import datetime
@@ -15,20 +16,29 @@ from typing import Any, Final, NamedTuple, TextIO
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
-from django.db import OperationalError
+from django.db import OperationalError, router
+from django.db.models import Count, Max
 
 import django_outbox
-from django_outbox.conf import celery_app_path
+from django_outbox.conf import celery_app_path, outbox_settings, settings_problems
 from django_outbox.databases import main_alias
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.outboxes import serving_if_listed
+from django_outbox.exceptions import RefusedMessage
 from django_outbox.foundation.migrating import APPS, compat
 from django_outbox.foundation.orm.tables import all_rows, has_table, is_configured
 from django_outbox.foundation.startup.test_runs import is_running_tests
-from django_outbox.models import ConsumerProcess, RelayProcess
+from django_outbox.messages.routing import Kind
+from django_outbox.models import ConsumerProcess, Delivery, OutboxMessage, RelayProcess
 from django_outbox.models.processes import BEAT_RELAY, CONSUMER_SILENCE, SILENCE
 
 #: The seconds between two looks at the heartbeats.
 _INTERVAL: Final = 0.5
+#: The migration that every upgrade from an earlier release applies, and the one that only a new database does.
+_UPGRADE: Final = "0058_stop_earlier_releases"
+_INITIAL: Final = "0001_initial"
+#: How many of the latest events are inspected, besides the latest one of each topic.
+_SAMPLE: Final = 500
 
 
 class UpgradeRefused(CommandError):
@@ -121,3 +131,63 @@ def _refusal(processes: list[_Process]) -> str:
             f"A killed process counts for up to {SILENCE.seconds} seconds, and migrate waits for that.",
         ]
     )
+
+
+def report_changes(*, using: str, plan: compat.Plan | None = None, **kwargs: Any) -> None:
+    """After an upgrade, say which new rules apply to the stored messages. This is a ``post_migrate`` receiver."""
+    applied = {
+        each.name
+        for each, backwards in plan or ()
+        if each.app_label == "django_outbox" and not backwards
+    }
+    stdout = kwargs.get("stdout") if kwargs.get("verbosity") else None
+    if not stdout or _UPGRADE not in applied or _INITIAL in applied or settings_problems():
+        return
+    if not router.allow_migrate_model(using, OutboxMessage):
+        return
+    with serving_if_listed(using):
+        if count := _blocking_dead_letters(using):
+            stdout.write(
+                f"Dead letters now block the later events of their aggregates, and there are {count:,}."
+                " Requeue or discard them in the admin, or with outbox_requeue and outbox_discard.\n"
+            )
+        if refusals := _refusals(using):
+            stdout.write("enqueue() now refuses events like some that your project has sent:\n")
+            stdout.write("".join(f"  {refusal}\n" for refusal in refusals))
+
+
+def _blocking_dead_letters(alias: str) -> int:
+    blocking = outbox_settings().routes.topics_blocked_by_dead()
+    messages = all_rows(OutboxMessage, alias).filter(status="dead").exclude(aggregate_id="")
+    by_topic = messages.order_by().values_list("topic").annotate(Count("id"))
+    count: int = sum(number for topic, number in by_topic if topic in blocking)
+    if has_table(Delivery, alias):
+        deliveries = all_rows(Delivery, alias).filter(status="dead", blocks_when_dead=True)
+        count += deliveries.exclude(ordering_key=None).count()
+    return count
+
+
+def _refusals(alias: str) -> list[str]:
+    """Return one error for each topic whose recent events have a field that would be sent in plaintext."""
+    from django_outbox.event_types.registry import find_event_type, marking_event_types
+    from django_outbox.producer import validation
+
+    if not marking_event_types():
+        return []
+    events = all_rows(OutboxMessage, alias).filter(kind__in=(Kind.EVENT, Kind.DEBEZIUM))
+    of_topics = events.order_by().values_list("topic").annotate(Max("id"))
+    ids = {pk for _, pk in of_topics[:_SAMPLE]}
+    ids.update(events.order_by("-id").values_list("id", flat=True)[:_SAMPLE])
+    rows = events.filter(id__in=ids).values_list("topic", "schema_version", "payload")
+    refusals = {}
+    for topic, version, payload in rows.iterator(chunk_size=50):
+        text = json.dumps(payload, ensure_ascii=False)
+        try:
+            if event_type := find_event_type(topic, version):
+                validation.check_declared(event_type, payload, payload)
+                validation.check_marked_elsewhere(event_type, text, payload)
+            else:
+                validation.check_untyped_payload(topic, text)
+        except RefusedMessage as error:
+            refusals[topic] = str(error)
+    return sorted(refusals.values())

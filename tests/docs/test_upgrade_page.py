@@ -139,6 +139,78 @@ def test_no_message_is_lost_or_repeated(project, tmp_path_factory):
     )
 
 
+EVENTS = """
+from django_outbox.event_types import event_type
+
+@event_type("order.placed")
+class OrderPlaced:
+    schema = {"properties": {"number": {}, "email": {"type": "string", "x-gdpr-sensitive": True}}}
+"""
+CUSTOMER = """
+from django_outbox.encryption import BlindIndexField, EncryptedCharField
+
+class Customer(models.Model):
+    tax_id = EncryptedCharField(max_length=20)
+    tax_id_index = BlindIndexField("tax_id", normalisers=["digits"])
+"""
+#: Each message meets another new rule, and each kind of process has some work.
+AT_ODDS = """
+from django.db import transaction
+from django_outbox import enqueue
+from django_outbox.models import Delivery, OutboxMessage
+from shop.models import Customer
+
+Customer.objects.create(tax_id="DE123")
+Delivery.objects.filter(id=1).update(status="dead", ordering_key=1)
+with transaction.atomic():
+    enqueue("order.placed", {"number": 2, "email": "ada@example.com", "phone": "555"})
+    enqueue("order.plcaed", {"email": "ada@example.com"}, aggregate=("order", 1))
+    enqueue("stock.counted", {})
+OutboxMessage.objects.filter(topic="order.plcaed").update(status="dead")
+"""
+PRINT_ROWS = """
+from django.db import connection
+with connection.cursor() as cursor:
+    for table in ("outboxmessage", "delivery"):
+        cursor.execute(f"SELECT * FROM django_outbox_{table} ORDER BY id")
+        print(cursor.fetchall())
+"""
+OLD_PROCESSES = """
+from django.core.management import CommandError, call_command
+
+for command in ("outbox_relay", "outbox_consume"):
+    try:
+        call_command(command, "--once")
+    except CommandError as error:
+        assert "migrate" in str(error), error
+    else:
+        raise AssertionError(command)
+"""
+
+
+@pytest.mark.parametrize("pause", ["", pytest.param("stock.*", marks=pytest.mark.full)])
+def test_migrate_says_what_changes_and_stops_the_old_code(project, pause, tmp_path_factory):
+    release = shared_release(tmp_path_factory, RELEASE)
+    project.write("shop/events.py", EVENTS)
+    project.write("shop/models.py", MODELS + CUSTOMER)
+    steps = ["$ makemigrations shop", "$ migrate", enqueue(0, 1), "$ outbox_relay --once", AT_ODDS]
+    if pause:
+        steps.append(f"$ outbox_pause --topic {pause} --reason test")
+    project.run(install(project, release), *steps)
+
+    printed = project.run(install(project, ROOT), "$ migrate")
+
+    assert "of their aggregates, and there are 2." in printed
+    assert "/phone is not in the schema" in printed
+    assert "order.plcaed" in printed
+    assert "stock.counted" not in printed
+    assert "tax_id_index has the normaliser" in printed
+    assert not re.search("ada@|DE123", printed)
+    assert " now " not in project.run("$ migrate")
+    rows = project.run(install(project, release), PRINT_ROWS)
+    assert project.run(OLD_PROCESSES, PRINT_ROWS).endswith(rows)
+
+
 @pytest.mark.full
 def test_the_work_that_an_older_release_has_left_is_handled_once(project, tmp_path_factory):
     project.run(install(project, shared_release(tmp_path_factory, OLDER_RELEASE)), *IN_FLIGHT)

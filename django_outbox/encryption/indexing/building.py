@@ -15,7 +15,7 @@ from typing import Any
 from django.db.models import Value
 from django.db.models.lookups import Contains
 
-from django_outbox.encryption import compat, conf, crypto, untagged
+from django_outbox.encryption import compat, conf, crypto, shared_tags, untagged
 from django_outbox.encryption.exceptions import IndexIncomplete
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.indexing import state, stored_tags, writing
@@ -27,8 +27,9 @@ from django_outbox.encryption.indexing.records import (
     definitions_of,
 )
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.masking import searched_values
 from django_outbox.encryption.models import IndexRecord
-from django_outbox.encryption.normalisers import first_versions
+from django_outbox.encryption.normalisers import drops_letters, first_versions
 from django_outbox.foundation.orm.tables import all_rows
 
 #: Seconds until every process has read a record, and has committed what it wrote just before.
@@ -125,6 +126,20 @@ class Build:
             self._apply(writing.renew, pks)
             if self._untagged():
                 raise untagged.refusal(_NOT_TAGGED, place=label_of(self.field))
+
+    def unrecorded_index_dropping_letters(self) -> Any:
+        """Return an index that drops letters of one of the latest values, if the column has no record yet."""
+        __traceback_hide__ = True
+        indexes = self.field.blind_indexes.values()
+        if not any(drops_letters(index.normalisers) for index in indexes):
+            return None
+        if self._read().indexes is not None:
+            return None
+        latest = self._values.order_by("-pk").values_list(self.field.name, flat=True)
+        with searched_values():
+            values = list(latest[: shared_tags.LIMIT])
+        found = (shared_tags.index_dropping_letters(self.field, value) for value in values)
+        return next(filter(None, found), None)
 
     def renew_wrong(self) -> None:
         """Replace all wrong tags without an announcement. No other process may be using the table."""

@@ -31,6 +31,10 @@ The migrations are applied, but this release refuses to use these indexes. Do on
 - Give the indexes their former normalisers, such as "email@1" for "email" and "casefold@1" for
   "casefold", and run makemigrations and migrate. Change them when no earlier process runs any more.
 - Stop every process of the earlier release, run manage.py outbox_reencrypt --index, and migrate again."""
+_LETTERS = """\
+{index} has the normaliser "digits", and some stored values have letters. Saving a new value with letters now
+raises ValidationError. If you need such values, change the normaliser to "identifier".
+"""
 
 
 def renew_before_code(*, using: str, plan: Any = None, **kwargs: Any) -> None:
@@ -70,15 +74,20 @@ def review_after_migrate(*, using: str, plan: Any = None, **kwargs: Any) -> None
     is_reversed = any(backwards for _, backwards in plan)
     fields = list(_migrated_fields(kwargs["apps"], using, historical=is_reversed))
     created = _created_by(plan)
+    stdout = kwargs.get("stdout") or sys.stdout
     kept: list[str] = []
     for field in fields:
         with _if_readable():
+            build = Build(field, using)
+            is_new_table = field.model._meta.label_lower in created
+            if not is_new_table and (index := build.unrecorded_index_dropping_letters()):
+                stdout.write(_LETTERS.format(index=label_of(index)))
             try:
-                Build(field, using).review(is_new_table=field.model._meta.label_lower in created)
+                build.review(is_new_table=is_new_table)
             except EarlierTags as error:
                 kept += error.args
             except IndexIncomplete as error:
-                (kwargs.get("stdout") or sys.stdout).write(f"Warning: {error}\n")
+                stdout.write(f"Warning: {error}\n")
     state.forget()
     if kept:
         raise CommandError(_TAGS_KEPT.format(indexes=", ".join(kept)))
