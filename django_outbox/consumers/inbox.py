@@ -161,7 +161,7 @@ def refuse_clashes(consumer: Consumer, duplicates: Sequence[Message]) -> None:
 
 
 def _is_other_event(message: Message, recorded_topic: str) -> bool:
-    # An imported row may have no topic, and earlier releases stored none in a cache.
+    # An imported row, or an entry in a cache, may have no topic.
     return recorded_topic not in ("", message.topic)
 
 
@@ -379,11 +379,10 @@ def _by_tenant(messages: Sequence[Message]) -> Iterable[list[Message]]:
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:
-    """Return the ids of the messages that an older release has recorded as processed.
+    """Return the ids of the messages whose inbox row has their ``Message.unbound_id``.
 
-    Older releases stored ``Message.unbound_id`` in the inbox, which does not depend on the event's
-    source. Until it is pruned, such a row marks any message with the same ``unbound_id`` and topic
-    as processed. No query is made if none of the messages has an ``unbound_id``.
+    That id does not depend on the event's source. Until it is pruned, such a row marks any message with the
+    same ``unbound_id`` and topic as processed. No query is made if none of the messages has an ``unbound_id``.
     """
     unbound = {
         message.id: (message.unbound_id, message.topic)

@@ -47,7 +47,7 @@ class _History:
 
     def is_replaced(self, message_id: UUID, enqueued: set[UUID]) -> bool:
         """Return whether a reply that is not in ``enqueued`` has replaced this one."""
-        own = self._runs_by_id.get(message_id)  # A reply from an earlier release has no row.
+        own = self._runs_by_id.get(message_id)  # A stored reply may have no row.
         return any(
             not ids <= enqueued
             for (first, last), ids in self._ids_by_runs.items()

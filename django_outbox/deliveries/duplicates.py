@@ -23,7 +23,7 @@ from django_outbox.messages import Message, read_json
 _UNREADABLE: Final = object()
 #: MySQL can change the last digit of a float in a JSON column.
 _FLOAT_TOLERANCE: Final = 1e-15
-#: Releases up to 0.10.0 have stored times without these last three digits.
+#: A stored time can lack these last three digits.
 _MICROSECONDS: Final = re.compile(r"(?<=\d\d:\d\d:\d\d\.\d{3})\d{3}(?=(Z|[+-]\d\d:\d\d)?$)")
 
 

@@ -1,7 +1,7 @@
 """Recognise a CloudEvent that was recorded before, when its whole envelope was taken for a payload.
 
-Version 0.9.0 and ``outbox_consume`` read a whole CloudEvent in that way unless its content type announces it. They
-record it under its AMQP ``message_id``, with its routing key as the topic.
+``outbox_consume`` reads a whole CloudEvent in that way unless its content type announces it, and stored events
+can have that form too. Such an event is recorded under its AMQP ``message_id``, with its routing key as the topic.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class Arrival:
     consumer: str = ""
     """The consumer of the task that a Celery message names. It is empty for a plain CloudEvent."""
     former: Message | None = None
-    """For a whole CloudEvent without its content type, the message as 0.9.0 has read it."""
+    """For a whole CloudEvent without its content type, the message with the envelope as its payload."""
 
 
 class _Rows(NamedTuple):

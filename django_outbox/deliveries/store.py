@@ -428,7 +428,7 @@ class DeliveryStore(Lifecycle):
 
         if not lane.is_durable:  # Events are claimed in order.
             return among(_FRONT, ROWS_PER_STATEMENT)
-        # Calls start in any order, and their claim clears ``offered_at``. Release 0.6 claims them like events.
+        # Calls start in any order, and their claim clears ``offered_at``.
         return among(_UNOFFERED_FRONT, ROWS_PER_STATEMENT) | among(_FRONT, FRONT_CALLS)
 
     def first_parked_topics(self) -> set[str]:

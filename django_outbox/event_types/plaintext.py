@@ -54,7 +54,7 @@ def has_marked_fields(topic: str, version: int) -> bool:
 def plaintext_in_envelope(payload: Any) -> Iterator[Member]:
     """If the payload is a whole CloudEvent, yield the plaintext fields that its own event type marks.
 
-    Version 0.9.0 has stored an event in that form if it arrived without its content type.
+    A stored event can have that form if it arrived without its content type.
     """
     __traceback_hide__ = True
     if not is_envelope(payload):

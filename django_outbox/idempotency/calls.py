@@ -304,7 +304,7 @@ def _requesting() -> Iterator[Requests]:
 def stored_id(alias: str, message: Message, consumer: str, name: str) -> UUID:
     """Return the message id under which the external request is recorded.
 
-    This is normally ``message.id``. An older release may have recorded the request under
+    This is normally ``message.id``. The request may also be recorded under
     ``message.unbound_id``, an id that does not depend on the event's source. That id is then kept,
     because the other system has already received an idempotency key derived from it.
     """
@@ -404,7 +404,7 @@ class _CallReservation:
         """
         new = {**self.identity, **self._lease(attempts=1), "original_id": self.original_id}
         other = self._other_consumer()
-        # If both have a row, an earlier release has sent the key, and the request must keep it.
+        # If both have a row, the key has been sent already, and the request must keep it.
         if other is not None and not self._rows().exists():
             raise AmbiguousCall(
                 f"The request was not made, because the consumer {other!r} has used its idempotency key"

@@ -126,7 +126,7 @@ def sender_range(sender: str) -> tuple[str, str]:
 
 
 def _early_scope(request: HttpRequest) -> str:
-    """Return the owner under which releases up to 0.10.0 have stored a response."""
+    """Return the owner as it is known before the authentication. A stored response can have that one."""
     __traceback_hide__ = True
     user = getattr(request, "user", None)
     if user is not None and user.is_authenticated:

@@ -57,7 +57,7 @@ _BODY_HEADERS = frozenset(
 )
 #: After these, the client is expected to return with other credentials.
 _NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-#: A row without a status is the reservation of a web process of 0.10.0.
+#: A row without a status is a committed reservation, which holds until its lease ends.
 _IS_VALID = Q(status_code__isnull=False, expires_at__gt=DatabaseNow()) | Q(
     status_code=None, lease_expires_at__gt=DatabaseNow()
 )

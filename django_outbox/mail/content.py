@@ -254,7 +254,7 @@ def _missing_identity(headers: Mapping[str, Any]) -> dict[str, str]:
 
 def _added_headers(content: Content) -> Sequence[str]:
     """Return the names of the stored headers that the outbox has added to the mail."""
-    # Earlier releases appended them without recording that.
+    # A stored mail can have them at the end without this list.
     guess = _IDENTITY if tuple(content["headers"])[-2:] == _IDENTITY else ()
     names: Sequence[str] = content.get("added_headers", guess)
     return names

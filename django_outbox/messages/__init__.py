@@ -121,7 +121,7 @@ class Message:
 
     @property
     def unbound_id(self) -> UUID | None:
-        """The id under which older releases recorded this message in the inbox, if it differs from
+        """The id without the source, under which an inbox may have this message, if it differs from
         ``id``.
 
         They used the event id alone, whereas ``id`` is derived from the source too. The inbox has

@@ -219,7 +219,7 @@ class StoredResponseQuerySet(models.QuerySet["StoredResponse"]):
 class StoredResponse(models.Model):
     """The response to an idempotent HTTP request. Only a hash of the idempotency key is stored.
 
-    A row without a status code is a reservation by 0.10.0 or earlier, which holds until its lease
+    A row without a status code is a committed reservation, which holds until its lease
     ends. The body and the headers may contain personal data. With ``SEAL_RESPONSES``, both are
     stored encrypted in ``headers``. Pruning deletes the row after it has expired.
     """

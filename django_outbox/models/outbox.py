@@ -214,7 +214,7 @@ class OutboxMessage(models.Model):
     # The priority of a Django task, or of an enqueued event unless it is 0. It is negated because
     # MariaDB 10.6 has no descending indexes.
     niceness = models.SmallIntegerField(_("niceness"), null=True, blank=True, editable=False)
-    # A value of causes.Cause. It is empty if the failure was recorded by an older version.
+    # A value of causes.Cause. It can be empty even after a failure.
     last_cause = models.CharField(
         _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
     )

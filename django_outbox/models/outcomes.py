@@ -130,7 +130,7 @@ class StoredDeadLetter(models.Model):
     dead_at = models.DateTimeField(_("dead-lettered at"))
     # When the row got its status. The retention period starts then.
     changed_at = models.DateTimeField(_("changed at"))
-    # True if pruning cannot have deleted an inbox row of its message. NULL from older releases.
+    # True if pruning cannot have deleted an inbox row of its message. NULL if that is unknown.
     protects_inbox = models.BooleanField(null=True, editable=False)
     # The message's id in our outbox, if consumers know it by another one. See ``event_identity()``.
     original_id = models.UUIDField(null=True, editable=False)

@@ -186,7 +186,7 @@ _FOR_DURABLE_TASKS: dict[str, Promise] = {
 def advice_for(cause: str, consumer: str = "") -> str:
     """Return an explanation and a suggested fix for a stored cause, or "" if the cause is unknown.
 
-    Failures that older versions recorded have no cause.
+    A stored failure may have no cause.
     """
     own = _FOR_DURABLE_TASKS if consumer == DURABLE_CONSUMER else {}
     return str(own.get(cause) or _ADVICE.get(cause) or "")

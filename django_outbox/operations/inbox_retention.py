@@ -1,7 +1,7 @@
 """Decide how long an inbox remembers a message, and whether it may have forgotten one.
 
-Pruning keeps an inbox row while this database can bring its message back. But older releases did not,
-a cache does not, and nobody knows what waits on a broker or in another service. So for a message that is
+Pruning keeps an inbox row while this database can bring its message back. But a stored message can lack its row,
+a cache keeps no such rows, and nobody knows what waits on a broker or in another service. So for a message that is
 older than the inbox's retention period, a missing row does not prove that the consumer has yet to handle it.
 """
 

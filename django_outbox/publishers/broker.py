@@ -241,7 +241,7 @@ class State(Enum):
     REFUSED = auto()
     """The broker refused to create the item."""
     KEPT = auto()
-    """An earlier release created this exchange in an outdated form, and it was left unchanged.
+    """This exchange exists in an outdated form, and it was left unchanged.
 
     It still works, and cannot be replaced while its queues are in use.
     """

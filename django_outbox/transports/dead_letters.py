@@ -55,7 +55,7 @@ class DeadLetter:
     decode: Callable[[bytes], Message] = field(repr=False, compare=False)
     """A function that parses the body, or its ``abridged()`` form, or raises ``MalformedMessage``."""
     cause: str = ""
-    """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
+    """The ``Cause`` of the failure. It is empty if none is stored, as when the broker dead-lettered the message."""
     row_id: int = 0
     """The id of its row in the table of dead letters, or 0."""
     is_delivery: bool = False

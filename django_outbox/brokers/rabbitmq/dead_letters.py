@@ -558,6 +558,5 @@ def _fresh_copy(delivery: AmqpDelivery, exchange: str, routing_key: str) -> Outg
         headers["retries"] = 0
     aggregate_id = text_of(delivery.headers.get(PARTITION_HEADER))
     if aggregate_id and delivery.headers.keys().isdisjoint(BUCKETS):
-        # The message comes from an earlier release that wrote no bucket header.
         headers[bucket_of(aggregate_id)] = 1
     return copy_of(delivery, exchange, routing_key, headers)

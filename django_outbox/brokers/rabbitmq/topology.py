@@ -241,7 +241,7 @@ class Topology:
             return
         entrance, _ = queue.entrance
         # A consistent hash exchange can choose different destinations after RabbitMQ restarts. The
-        # entrance still has this type because earlier releases created it so. With buckets it has
+        # entrance still has this type because an existing exchange cannot change it. With buckets it has
         # only one destination, so a restart changes nothing.
         yield _hash(entrance)
         by_bucket, by_hash = _by_bucket(entrance, queue.partitions), entrance
@@ -611,9 +611,8 @@ _WHY_KEPT: Final = (
 def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
     """Return whether the queue is in use and still partitioned by the consistent hash exchange.
 
-    Earlier releases created queues that way. Switching such a queue to routing by bucket header
-    moves most aggregates to another partition, where a new event could overtake one that is waiting
-    or being handled. RabbitMQ does not report unacknowledged messages, so a partition also counts
+    Switching such a queue to routing by bucket header moves most aggregates to another
+    partition, where a new event could overtake one that is waiting or being handled. RabbitMQ does not report unacknowledged messages, so a partition also counts
     as in use if it has a consumer.
     """
     entrance, _ = queue.entrance
@@ -641,7 +640,7 @@ def _is_in_use(queue: str, broker: AskingConnection) -> bool:
 
 
 def _unbind_former(queue: WorkQueue, channel: Any, done: Callable[[Any], None]) -> None:
-    """Remove a partitioned queue's bindings from an earlier release or another number of partitions.
+    """Remove a partitioned queue's bindings for the hash exchange or another number of partitions.
 
     ``done`` is called once RabbitMQ has removed them all.
     """

@@ -1,4 +1,4 @@
-"""Move the dead letters that releases up to 0.10.0 have left in the Redis lists ``QUEUE.dead`` to the table.
+"""Move the dead letters that still wait in the Redis lists ``QUEUE.dead`` to the table.
 
 A migration cannot do that, because only a worker knows its queues and is sure to reach the broker.
 """

@@ -38,7 +38,7 @@ from django_outbox.foundation.orm.tenancy import UnknownTenant
 
 _ROOT, _TENANT = "erasures", "tenant-"
 _LABEL = rf"[0-9a-f]{{{addresses.LABEL_LENGTH}}}"
-#: Matches the name of a journal file. Earlier versions wrote no label. A storage adds a suffix to
+#: Matches the name of a journal file. The label can be missing. A storage adds a suffix to
 #: the name if the file exists. Any extension counts, so that a file which somebody has renamed or
 #: compressed is applied or reported as damaged.
 _FILE = re.compile(
@@ -125,7 +125,7 @@ class Entry:
 
     key_id: str
     tenant: str
-    #: The label of the database, or an empty string for an entry of an earlier version.
+    #: The label of the database, or an empty string for an entry without one.
     label: str
     #: The files of this entry. There are several if two processes wrote it, or if it was repaired.
     names: list[str] = field(default_factory=list)

@@ -5,7 +5,7 @@ A dead letter is in one of three places. Each implements the interface in action
 - Among the deliveries, for every consumer that runs on them, which includes all Celery tasks: deliveries.py.
 - In the table ``StoredDeadLetter``: table.py and table_queue.py. storing.py writes its rows, which are the messages
   that a Celery worker could not store as events, those of users' transports (own_transports.py), and those that
-  mover.py takes from a broker. Rows from 0.10.0 can also hold the messages of failed Celery tasks.
+  mover.py takes from a broker. Rows can also hold the messages of failed Celery tasks.
 - In a broker's dead-letter queue, for the consumers that read a broker themselves, and for what the reader of
   ``RECEIVE_FROM`` refuses: brokers.py.
 

@@ -186,7 +186,7 @@ class FailureGroup:
     is_estimate: bool = False
     """Whether only some failed messages were inspected, so that ``count`` is a lower bound."""
     cause: str = ""
-    """The stored ``Cause``. It is empty if an older version recorded the failures."""
+    """The stored ``Cause``. It is empty if the failures have none."""
     key_error: str = ""
     """The whole error if a key is missing, because its end says where to get the key."""
 

@@ -60,8 +60,8 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
 def why_ignored(pause: Pause) -> str:
     """Return why the pause of a task, a consumer or a queue does not stop it under the current settings, or an empty string.
 
-    That happens if the consumer has moved to another transport or service while it was paused, or if an
-    earlier release has accepted the pause.
+    That happens if the consumer has moved to another transport or service while it was paused, or if the
+    stored pause never applied.
     """
     alias = pause._state.db or outbox_alias()
     try:

@@ -10,7 +10,7 @@ Encrypted fields are found by scanning the payload, not by reading its schema. R
 therefore works even if the message's event type has been removed.
 
 The fields of a received event stay as they have arrived, and are counted against the sender's keys. Only
-those in plaintext get this project's key. Version 0.9.0 has stored such fields, and a field can be marked later.
+those in plaintext get this project's key. Stored events can have such fields, for example if one is marked later.
 """
 
 from __future__ import annotations

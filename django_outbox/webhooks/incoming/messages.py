@@ -75,8 +75,8 @@ class IncomingWebhook(Message):
     def unbound_id(self) -> None:
         """Always None for an incoming webhook.
 
-        For other messages, this can be a second id under which an older release recorded them in
-        the inbox. No release has done that for webhooks.
+        For other messages, this can be a second id under which they are recorded in
+        the inbox. A webhook never has one.
         """
 
 
