@@ -1,4 +1,7 @@
-"""Find the pydantic models, msgspec Structs and dataclasses in a payload, whose classes may mark fields that the event type does not."""
+"""Find the pydantic models, msgspec Structs and dataclasses in a payload.
+
+Their classes may mark fields that the event type does not.
+"""
 
 from __future__ import annotations
 

@@ -77,9 +77,8 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
         return reader(message) if may_decrypt else message
     try:
-        message = with_decrypted_argument(
-            message
-        )  # It is no personal field, so every consumer gets it.
+        # A call's argument is not a personal field, so every consumer gets it.
+        message = with_decrypted_argument(message)
     except _PERMANENT_ERRORS as error:
         reason = f"{type(error).__name__}: {error}"
         raise InvalidReceivedPayload(message.topic, message.schema_version, reason) from None
