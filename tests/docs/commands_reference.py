@@ -13,19 +13,6 @@ PATH = Path(__file__).parents[2] / "docs/reference/commands.md"
 GENERATED = re.compile(r"(<!-- options of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 #: The page explains this option once, in its introduction.
 IN_INTRODUCTION = "The alias of the outbox's database. Default: all of OUTBOX['DATABASES']."
-#: The commands for running and recovering messages. Of the others, the page only names the options.
-DESCRIBED = {
-    "outbox_relay",
-    "outbox_consume",
-    "outbox_stats",
-    "outbox_pause",
-    "outbox_resume",
-    "outbox_requeue",
-    "outbox_discard",
-    "outbox_stop",
-    "outbox_replay",
-    "outbox_dead_letters",
-}
 
 
 def options(parser, prefix=""):
@@ -36,8 +23,7 @@ def options(parser, prefix=""):
                 yield from options(subparser, f"{name} ")
         elif action.dest not in of_django and action.help != argparse.SUPPRESS:
             name = action.option_strings[-1] if action.option_strings else action.dest
-            meaning = action.help or " or ".join(action.choices or ())
-            yield prefix + name, re.sub(r"([*<])", r"\\\1", meaning.replace("%%", "%"))
+            yield prefix + name, action.help
 
 
 def names_of(parser):
@@ -55,24 +41,12 @@ def names_of(parser):
 
 
 def with_current_options(page):
-    """Describe each option once. A later command with the same option links to the first."""
-    first_with = {}
+    """Return the page with the names of each command's options."""
 
     def listed(found):
         name = found[2]
         parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
-        if name not in DESCRIBED:
-            return f"{found[1]}\n{names_of(parser)}\n{found[3]}"
-        by_text = {}
-        for option, meaning in options(parser):
-            if meaning == IN_INTRODUCTION:
-                continue
-            alike = meaning.replace("Resume this", "Pause this")
-            first = first_with.setdefault((option, alike), name)
-            text = meaning if first == name else f"See [{first}](#{first})."
-            by_text.setdefault(text, []).append(f"`{option}`")
-        lines = "".join(f"- {', '.join(names)}: {text}\n" for text, names in by_text.items())
-        return f"{found[1]}\n{lines}\n{found[3]}"
+        return f"{found[1]}\n{names_of(parser)}\n{found[3]}"
 
     return GENERATED.sub(listed, page)
 
