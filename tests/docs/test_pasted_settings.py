@@ -13,7 +13,7 @@ BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n\n)?(.*?)^
 CHANGES = re.compile(r"^ *(OUTBOX\w*(?: =|\[|\.)|INSTALLED_APPS \+=)", re.M)
 ASSIGNS = re.compile(r"^ *OUTBOX(_ENCRYPTION)? =", re.M)
 #: These pages create new projects.
-OTHER_PROJECTS = {"share-events", "tutorial", "two-services"}
+OTHER_PROJECTS = {"share-events", "two-services"}
 
 
 def settings_in(text):

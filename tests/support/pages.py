@@ -22,8 +22,6 @@ _BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 _AT_THE_END = " (at the end)"
-#: What the environment of the tests has done already.
-_INSTALLATION = "$ python -m pip install path/to/clone\n"
 #: Runs a session as `manage.py shell` would, and fails where the answers differ.
 _SESSION = """
 import doctest, sys, django
@@ -61,12 +59,6 @@ class Reader:
     directory: Path
     env: dict[str, str] = field(default_factory=dict)
 
-    def follow(self, page: str) -> list[Block]:
-        """Do all that the page says. Returns its blocks."""
-        text = (DOCS / page).read_text(encoding="utf-8")
-        assert next(_blocks(text)).text.startswith(_INSTALLATION)
-        return self.do(text)
-
     def do(self, text: str) -> list[Block]:
         """Write the files, type in the commands and sessions, compare what they print. Returns the blocks."""
         blocks = list(_blocks(text))
@@ -76,7 +68,7 @@ class Reader:
             elif block.language == "pycon":
                 self.run([sys.executable, "-c", _SESSION], stdin=block.text)
             elif block.language == "console":
-                self._type_in(block.text.removeprefix(_INSTALLATION))
+                self._type_in(block.text)
         return blocks
 
     def _write(self, block: Block) -> None:
