@@ -2,7 +2,13 @@
 
 A relay or a worker *parks* a row by setting ``is_paused``. The row stays pending and keeps its due time. The
 indexes of pending rows have that column before the due time, so a query that names it never reads parked
-rows. docs/decisions/pauses.md gives the reasons.
+rows.
+
+With a condition on the topic, every claim would read the whole paused backlog. A new status would
+make MariaDB copy the table, and every query for unfinished work would need two statuses. A due time
+far ahead would mislead somebody who reads the table with SQL, and postponing each message would
+lose the order. The cost of the flag is that each paused row is written twice more, and that a claim
+takes several statements during a pause.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ client is the slow side, or while data is still moving.
 Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
 several steps that each connect, so a process that is stopping would otherwise need minutes.
 
-Statements also give way to a fork that waits for them. See docs/decisions/forks.md.
+Statements also give way to a fork that waits for them. See foundation/background/agenda.py.
 
 This costs one query for each new connection, and a short connection every quarter of a lease during
 a slow statement. A pooler gives a session to another client after each transaction, so a session is

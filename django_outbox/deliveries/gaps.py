@@ -1,4 +1,12 @@
-"""Keep track of the numbers that have not arrived in a queue. See docs/decisions/missing-events.md."""
+"""Keep track of the numbers that have not arrived in a queue.
+
+The reader records the numbers after it has committed their events, and before it acknowledges them.
+They are in the same database as the events, so a restore takes both back.
+
+A false alarm teaches operators to ignore real ones, so the reader reports nothing if it is in
+doubt, for example while late messages may still return, or after another program has read the
+queue.
+"""
 
 from __future__ import annotations
 

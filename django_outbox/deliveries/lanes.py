@@ -9,7 +9,15 @@ any. Between full surveys it reads only those lanes, and only from that time on.
 A delivery can become claimable before that time, for example because it commits late or is
 released. Whoever causes that sends a notification with the lane and the due time. Without
 notifications, a worker reads one second further back. The next full survey finds everything else,
-such as expired leases. See docs/decisions/flat-cost.md.
+such as expired leases.
+
+A high-water mark on the id would lose a late commit. An index on the due time alone would cost
+every delivery one more entry, and each worker would read the deliveries of all consumers. With
+rotating tables, as in PgQ, a delivery could not be retried, cancelled or kept in order where it is.
+
+The cost is that work which only a full survey finds can be up to 30 seconds late. Beside an old
+snapshot, the old index entries are still read to keep an aggregate in order, by the commands on
+MySQL and MariaDB, and by a relay with ``--tasks`` or while a topic is paused.
 """
 
 from __future__ import annotations

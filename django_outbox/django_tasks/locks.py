@@ -1,10 +1,18 @@
 """Turn the ``lock`` of a task into the aggregate of its message.
 
 The database transport handles the deliveries of one aggregate one at a time, so a lock needs no
-state of its own. docs/decisions/django-tasks.md gives the reasons.
+state of its own.
 
 The hash's secret cannot be rotated by also looking up older hashes, because such a search would
 miss tasks that are not committed yet.
+
+A semaphore would need an expiry time. If that is too short, tasks overlap, and if it is too long, a
+killed worker keeps the lock. The cost of an aggregate is that a retry keeps the lock, and that a
+lock admits only one task.
+
+The secret is ``LOCK_SECRET``, because with ``SECRET_KEY`` or a keyring, tasks from before and after
+a rotation would overlap. A secret in the database would have to be encrypted, and read for each
+call.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Workers read the options for attempts from their own code and settings, so a change also applies to
 waiting tasks. The lock and the deadline are read when a task is enqueued.
+
+Options come from a decorator, because arguments of ``@task`` would fail with Django's immediate
+backend and with older backports. A deadline is in the payload, so every transport carries it. A
+periodic search for expired tasks would need an index, and would not reach a broker's queues.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The Django e-mail backend that writes mail to the outbox instead of sending it."""
+"""The Django e-mail backend that writes mail to the outbox instead of sending it.
+
+The service's request is not built to validate a mail, because every process would need the
+credentials.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,13 @@
 """Find mail by the address of a recipient, through blind index tags that are stored in the mail's row.
 
 The column ``index_tag`` holds one tag. If a mail has several recipients, the column holds only a marker
-with the id of the index key, and the hashes are in a header. This is a stored format. See
-docs/decisions/mail-and-incoming-webhooks.md.
+with the id of the index key, and the hashes are in a header. This is a stored format.
 
 ``outbox_reencrypt --index`` renews only existing tags, because it would otherwise undo
 ``forget_recipient()``.
+
+A table of tags would need another insert, and its own pruning. The cost of the header is that a
+search reads all mails with several recipients.
 """
 
 from __future__ import annotations

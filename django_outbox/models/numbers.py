@@ -1,4 +1,4 @@
-"""The numbers by which a receiver notices missing events. See docs/decisions/missing-events.md."""
+"""The numbers by which a receiver notices missing events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The audit log, which has one entry for each action of an operator. See docs/decisions/admin.md."""
+"""The audit log, which has one entry for each action of an operator."""
 
 from __future__ import annotations
 

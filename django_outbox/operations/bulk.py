@@ -2,10 +2,13 @@
 
 A bulk action is an entry of the audit log that has a plan: a JSON object with the selection and the position
 that the action has reached. Each request leases the entry, does one step and releases the entry.
-See docs/decisions/admin.md.
 
 A step commits together with its progress. A broker's dead letters cannot join that transaction, so
 their count can be too low after a kill.
+
+One request cannot requeue a million messages, and a background worker may be missing or broken.
+Django's admin log cannot hold the progress, because it has no outcome, and needs a user, which a
+command does not have.
 """
 
 from __future__ import annotations

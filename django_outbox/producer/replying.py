@@ -5,7 +5,15 @@ restore has lost that row, the reply gets the same id again, and the receiver's 
 
 The id is derived from the sender, the message, the content without its personal fields, and a revision. The
 revision counts the earlier replies with that content, so a correction always has a new id. The derivation
-must never change. See docs/decisions/replies.md.
+must never change.
+
+With a number for each reply, the first correction after a restore would get the id of the first
+reply. With the previous reply's id in it, a restore would repeat the latest correction. Personal
+fields in the id would let anybody test a guess, and a key for them would change the id when it is
+rotated. A receiver that compares replies would need this package and the keys.
+
+The consumer's name is part of the id, so that two consumers can give equal replies. A renamed
+consumer therefore replies again if it is forced to run again.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Number the events for a queue in the sender's database. See docs/decisions/missing-events.md.
+"""Number the events for a queue in the sender's database.
 
 An event keeps its number for a retry or a replay. Its header also says which numbers the broker has confirmed, so a
 number that was given out but never sent is not missed.
+
+An aggregate's sequence has legitimate gaps, and a counter in a relay's memory would end with its
+process. The cost of the stored numbers is two short transactions for each batch, and a small row
+for each event.
 """
 
 from __future__ import annotations

@@ -1,4 +1,1 @@
-"""The owner of a process: signals, threads, time limits and child processes.
-
-See docs/decisions/supervisor.md.
-"""
+"""The owner of a process: signals, threads, time limits and child processes."""

@@ -7,6 +7,9 @@ stuck.py.
 
 To interrupt a handler for another reason, find it with ``running_calls()`` and pass the exception
 that should become its outcome to ``Call.interrupt()``.
+
+A thread or process for each call would slow down every message. The signal is SIGURG, because
+programs ignore it by default, whereas handlers and test runners use SIGALRM.
 """
 
 from __future__ import annotations

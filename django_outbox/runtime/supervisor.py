@@ -3,6 +3,10 @@
 It runs no handler, has one thread and never connects to a database or a broker. A child therefore
 inherits no held lock and no connection. It reads the deadlines of the handlers from shared memory, so it
 can end a child that no longer reports.
+
+It forks, because a forked process is ready at once and has the settings of a program that uses
+``call_command()``. A forked process also answers each metrics scrape, because the multiprocess mode
+of ``prometheus_client`` would need a writable folder and an environment variable.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Recurring tasks and events. See docs/decisions/schedules.md.
+"""Recurring tasks and events.
 
 A project declares them with ``registry``. Each relay runs ``scheduler`` as a job (relay/jobs.py),
 which enqueues ``occurrences`` and records them in ``store``. ``checks``, ``status``, ``pages`` and

@@ -1,4 +1,19 @@
-"""The stored state of schedules, and the transaction that makes an occurrence happen once."""
+"""The stored state of schedules, and the transaction that makes an occurrence happen once.
+
+During a deployment, relays may disagree about a schedule's times, or about whether it exists. So
+the code defines a schedule, and one row stores only its progress. The row is never pruned and its
+time only grows, so neither retention nor a clock that is set back repeats anything. After a clock
+has jumped forward and was corrected, a schedule waits for the time that it has already handled.
+
+A message id that is derived from the name and the time would stop protecting when the message is
+pruned. Enqueuing the next occurrence in advance would freeze the old arguments, keep a removed
+schedule running, and not work with Debezium. An elected leader may run old code, and its failover
+would delay occurrences.
+
+Only the relays' heartbeats tell downtime from a time in which the code lacked a schedule. If they
+are missing, a schedule that is declared again makes up for that time, up to the limit of missed
+occurrences.
+"""
 
 from __future__ import annotations
 

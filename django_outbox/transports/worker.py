@@ -1,4 +1,9 @@
-"""The loop that fetches messages from any ``Source``, runs their consumers and acknowledges them."""
+"""The loop that fetches messages from any ``Source``, runs their consumers and acknowledges them.
+
+The rules that prevent lost or repeated effects do not depend on the broker, so a transport only
+fetches and settles. kombu has many transports, but no confirmed delayed retries, dead letters or
+ordering keys, and those are the parts in which brokers differ.
+"""
 
 from __future__ import annotations
 

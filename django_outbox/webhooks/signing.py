@@ -1,6 +1,8 @@
 """Secrets and ``v1`` signatures as the Standard Webhooks specification defines them.
 
 This module does no I/O and does not import Django.
+
+The package ``standardwebhooks`` is not used, because it would be a dependency for one HMAC.
 """
 
 from __future__ import annotations

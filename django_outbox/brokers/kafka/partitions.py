@@ -4,6 +4,11 @@ The client reports a record for such a partition only after ``CONFIRM_TIMEOUT``,
 waits for that report. So after the first report, records for the partition are postponed without
 being sent. Now and then one of them is sent as a trial, and when a trial succeeds the partition is
 used again.
+
+Counting failed attempts would make the messages dead, and the circuit breaker would stop the
+healthy partitions too. The metadata cannot show the recovery, because it lacks
+``min.insync.replicas`` and whether this process can reach the leader. A trial in the background
+would arrive after its row was postponed, so every recovery would cause a duplicate.
 """
 
 from __future__ import annotations

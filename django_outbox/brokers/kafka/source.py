@@ -4,6 +4,9 @@ The worker's thread polls and runs the handlers, while the client's own threads 
 send heartbeats. An offset is stored after the handler's transaction commits. The client commits
 stored offsets every second and before it releases a partition. A message is therefore never
 skipped. It may be redelivered, and the inbox detects that.
+
+Kafka commits an offset for a whole partition, so skipping a failed record would lose it. A retry
+topic is safe, but breaks the order, so only a queue with ``RETRY_DELAYS`` uses one.
 """
 
 from __future__ import annotations

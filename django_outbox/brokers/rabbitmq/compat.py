@@ -54,7 +54,7 @@ def is_connect_timeout(error: BaseException) -> bool:
 
 # The classes below sit between pika's connection and its plain or TLS transport. They exist because
 # pika makes one system call per frame (three for a small message), and drops the connection when it
-# cannot parse a header. See docs/decisions/rabbitmq.md.
+# cannot parse a header. The cost is our own framing code, and pika's unstable custom_ioloop interface.
 
 #: Writes are kept small, because pika's transport copies the remainder after each partial send.
 _PIECE_BYTES: Final = 64 * 1024

@@ -1,7 +1,7 @@
 """Encode and decode the AMQP 0-9-1 frames that carry messages. This module performs no I/O.
 
 pika handles all other frames. It is not used for messages because it is slower, and because it
-drops the connection when it cannot parse a header value. See docs/decisions/rabbitmq.md.
+drops the connection when it cannot parse a header value.
 
 The format is defined in AMQP 0-9-1, sections 4.2.3 (frames), 4.2.5 (values), 4.2.6 (content),
 1.8.3.7 (basic.publish) and 1.8.3.13 (basic.deliver). Table values use RabbitMQ's types.

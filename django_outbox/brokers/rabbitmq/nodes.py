@@ -1,12 +1,14 @@
 """Choose a working node of a RabbitMQ cluster, and leave a node that stops working.
 
 A frozen node accepts connections and says nothing. A node that is cut off from its cluster answers
-as usual, but it confirms and delivers nothing, and reports old queue lengths. See
-docs/decisions/rabbitmq.md.
+as usual, but it confirms and delivers nothing, and reports old queue lengths.
 
 Each URL must lead to one node. A load balancer in front of the cluster must instead remove a node that
 is cut off, and close that node's connections. Comparing the nodes' queue lengths would not reveal such
 a node, because the numbers change all the time.
+
+Only a write shows that a node is cut off. The management API would need a plugin, a port and a
+permission.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ The publisher sends a whole batch and then waits for its confirms. All threads o
 one connection. It is opened on first use, and again after it closes or the process forks.
 
 Messages for a queue that accepts nothing are postponed, and stalls.py decides when to send them again.
+
+RabbitMQ closes the channel when it cannot accept a message, but does not say which one. Counting an
+attempt for the whole batch would mark valid messages as dead, and counting none would retry
+forever. So the publisher splits the batch until it has isolated the message. Valid messages can
+then arrive twice, and a message that crashes the broker looks like an outage.
 """
 
 from __future__ import annotations

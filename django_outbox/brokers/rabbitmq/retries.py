@@ -1,7 +1,11 @@
 """Republish a received message to a wait queue or to the dead-letter queue.
 
 The original is acknowledged only after the broker has confirmed the copy. A message can therefore
-briefly exist twice, but is never lost. See docs/decisions/rabbitmq.md.
+briefly exist twice, but is never lost.
+
+A requeued message would be redelivered immediately, an unacknowledged one would occupy a prefetch
+slot, and the delayed message plugin stores messages on only one node. Dead letters are copies too,
+because a rejection cannot carry a reason.
 """
 
 from __future__ import annotations

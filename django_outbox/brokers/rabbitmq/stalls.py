@@ -2,8 +2,7 @@
 
 A publisher does not know the queues behind an exchange, so it groups messages by their *route*:
 the exchange and the routing key. Such a queue either refuses messages or never confirms them. A *trial*
-is one message that is sent to find out whether its route works again. Times are monotonic seconds. See
-docs/decisions/rabbitmq.md.
+is one message that is sent to find out whether its route works again. Times are monotonic seconds.
 
 An unconfirmed trial waits in the node and arrives when the queue is back, so a long trial notices
 the recovery at once and makes few duplicates.

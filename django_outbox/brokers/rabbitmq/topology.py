@@ -14,6 +14,9 @@ A partitioned queue is routed like this::
                                                         | without a bucket                        ^
                                                         v                                         |
                                                queue.partitions.hash --hash of the aggregate's id--
+
+The publisher chooses the bucket, because RabbitMQ's consistent hash exchange reassigns most
+aggregates after a restart.
 """
 
 from __future__ import annotations

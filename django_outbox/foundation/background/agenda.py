@@ -4,7 +4,15 @@ The jobs of one track run one after the other, and tracks do not wait for each o
 only while one of its jobs runs, and Django's connections in that thread are closed after the job.
 
 A child inherits every lock that is held during its fork, and nothing would release it. So a fork waits
-for the running jobs, and new jobs wait for the fork. See docs/decisions/forks.md.
+for the running jobs, and new jobs wait for the fork.
+
+A child cannot reset an inherited lock of SQLite, OpenSSL or an import. Nor can it exit if it was
+forked during a job, because it may hang earlier, in another library's fork handler. Waiting inside
+the fork would freeze Celery's event loop, and with it the broker's heartbeats and the time limits.
+A separate process for the jobs would load Django once more, and need a protocol for every held
+call.
+
+The cost is that a slow job delays the replacement of a process, so every job must limit its waits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Pause and resume topics, consumers and queues."""
+"""Pause and resume topics, consumers and queues.
+
+Resuming only sets the pause's end, and relays then restore the rows. An interrupted command
+therefore leaves nothing half done, and a pause with an end needs no scheduler.
+
+If a consumer on a broker is paused, its worker stops consuming, so that it holds no message that
+the broker could time out. Broadcasting Celery's ``cancel_consumer()`` would not do, because a
+restarted worker forgets it.
+"""
 
 from __future__ import annotations
 

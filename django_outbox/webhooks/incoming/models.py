@@ -1,4 +1,8 @@
-"""The table that remembers which webhooks have been received."""
+"""The table that remembers which webhooks have been received.
+
+Message ids would not do, because they are pruned after a week, while Stripe can resend an event for
+30 days.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Classes that verify the signatures of incoming webhooks, and find each event's id and type.
 
 There is one class for each supported service. Those for Slack and Twilio have modules of their own. This module does no I/O.
+
+They use ``hmac``, because a project should not need an SDK to receive a webhook.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ uses UTF-8.
 At most 4 kB of a response body are read, or ``RESPONSE_BYTES`` if that is more. Nothing is
 decompressed, and no cookies are kept. A 2xx status is a success even if the rest of the answer is
 malformed or incomplete.
+
+aiohttp gives a request one deadline without a thread, and needs less processor time than urllib3
+and httpx. Its ``socket_factory`` sees every address, whereas a resolver misses IP addresses in
+URLs.
 """
 
 from __future__ import annotations

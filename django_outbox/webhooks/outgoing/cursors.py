@@ -2,7 +2,7 @@
 
 A sender normally reads an endpoint's deliveries from the beginning. If that is slow, it remembers the
 due time of the first pending one, and reads from there for a while. A delivery that becomes due before
-that time is found when the cursor has ended. See docs/decisions/flat-cost.md.
+that time is found when the cursor has ended.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each such event has an *owner*, such as a customer's account, and is sent only to that owner's
 endpoints.
+
+The owner is a field of the payload, so a call cannot forget it, and a forwarded header cannot
+change it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Decide from a webhook request's result when to retry it, and whether its endpoint is healthy.
 
 This module does no I/O.
+
+Failing endpoints are disabled by time, because a number of failures would be reached within seconds
+on a busy endpoint, and never on a quiet one. Their events become dead deliveries, because searching
+the outbox for a replay would read every payload.
 """
 
 from __future__ import annotations

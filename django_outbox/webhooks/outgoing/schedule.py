@@ -8,6 +8,10 @@ row, so a new delivery is seen by at least one of them.
 A project's transaction may lock an ``Endpoint`` row for any length of time, so relays and senders
 never wait for that row. They wait for the ``Destination`` row, which only their own short
 transactions lock.
+
+One sender leases a whole endpoint, and keeps its rate and concurrency limits in memory. A shared
+counter would cost a locked write for every request, and need repair after a crash. The cost is that
+an endpoint cannot receive more than one process can send.
 """
 
 from __future__ import annotations
