@@ -16,8 +16,8 @@ PAGE = (DOCS / "reference/patches.md").read_text("utf-8")
 LISTED = {
     heading.strip("`"): {
         name
-        for cell in re.findall(r"^\| ([^|]+) \|", text, re.MULTILINE)
-        for name in re.findall(r"`([^`]+)`", cell)
+        for names in re.findall(r"^Patched: (.+?)\n\n", text, re.MULTILINE | re.DOTALL)
+        for name in re.findall(r"`([^`]+)`", names)
     }
     for heading, text in re.findall(r"^#+ ([^\n]+)\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL)
 }
