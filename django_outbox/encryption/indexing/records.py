@@ -1,4 +1,14 @@
-"""Read and write the database's record of how the tags of an encrypted column are made."""
+"""Read and write the database's record of how the tags of an encrypted column are made.
+
+A lookup or a unique index misses every row whose tag is missing, or was made with another key or
+other normalisers. Asking the table for such rows before each lookup would read every NULL. So an
+``IndexRecord`` holds a column's index definitions and its key, and every writer follows it. Old and
+new code therefore write equal tags during a deployment or a rotation. Messages have no record,
+because searches for them are rare enough to ask which keys the tags use.
+
+The cost is that each process reads the records of a table that it uses every ten seconds, and that
+a new primary index key tags no column until ``outbox_reencrypt --index`` has run.
+"""
 
 from __future__ import annotations
 
