@@ -1,7 +1,8 @@
 """``reply()``, which sends an event in answer to a message unless its receivers already have it.
 
 Two things keep a reply from being repeated. Its ``Reply`` row lets a later run of the handler skip it. If a
-restore has lost that row, the reply gets the same id again, and the receiver's inbox skips it.
+restore has lost that row, the reply gets the same id again, and the receiver's inbox skips it. That works
+with any receiver that skips duplicates.
 
 The id is derived from the sender, the message, the content without its personal fields, and a revision. The
 revision counts the earlier replies with that content, so a correction always has a new id. The derivation

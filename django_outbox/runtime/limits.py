@@ -303,6 +303,7 @@ class _Process:
             self.board.add(call.thread, call.began, call.deadline)
         if self._has_handler is None and call.thread == threading.main_thread().ident:
             self._has_handler = False
+            # If the project has a handler of its own for this signal, it is kept.
             if _SIGNAL and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
                 with suppress(ValueError):  # This is not the main interpreter.
                     signal.signal(_SIGNAL, self._on_signal)

@@ -360,7 +360,7 @@ class Supervisor:
             for number in (signal.SIGALRM, signal.SIGTERM, signal.SIGINT):
                 signal.signal(number, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, ())
-            signal.alarm(self._SCRAPE_TIMEOUT)
+            signal.alarm(self._SCRAPE_TIMEOUT)  # SIGALRM ends this process if the scrape hangs.
             metrics.answer(connection)
             os._exit(0)
 

@@ -192,7 +192,10 @@ def _settle(offer: Offer, attempt: DurableAttempt, ended: Ended) -> PoolReport:
 
 @contextmanager
 def _without_soft_limit() -> Iterator[list[int]]:
-    """Keep the pool from raising ``SoftTimeLimitExceeded`` in the block. Yield the signals that came."""
+    """Keep the pool from raising ``SoftTimeLimitExceeded`` in the block. Yield the signals that came.
+
+    The soft time limit must not interrupt a call while it claims its row or stores its outcome.
+    """
     alarms: list[int] = []
     if not (_SOFT_LIMIT and is_pool_process()):
         yield alarms

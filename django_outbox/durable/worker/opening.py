@@ -60,7 +60,7 @@ class Opener:
         if held.task is None:
             raise UnknownTask("the task is not in this worker's code")
         message = CallMessage(held.task.app, held.envelope, self._accepted_content)
-        message.held = held
+        message.held = held  # Celery's request keeps the message, and so leads to the stored call.
         return message
 
     @cached_property

@@ -88,7 +88,10 @@ class _Column:
 
 
 class _Write:
-    """A cache of per-person keys for one ``save()``, ``bulk_create()`` or ``bulk_update()``."""
+    """A cache of per-person keys for one ``save()``, ``bulk_create()`` or ``bulk_update()``.
+
+    With it, a write fetches the keys of all its persons at once.
+    """
 
     def __init__(
         self, fields: Sequence[Any], instances: Sequence[Model], *, raw: bool, upsert: bool = False

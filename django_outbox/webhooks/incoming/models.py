@@ -1,7 +1,7 @@
 """The table that remembers which webhooks have been received.
 
 Message ids would not do, because they are pruned after a week, while Stripe can resend an event for
-30 days.
+30 days. The cost is another insert for each webhook.
 """
 
 from __future__ import annotations

@@ -72,6 +72,7 @@ def routing_of(app: Any, job: Job) -> Routing:
         options.get("time_limit") or conf.task_time_limit,
         name if is_alone else "",
     )
+    # The header "shadow" names the consumer, so that the worker can apply its rate limit.
     return Routing(route, {**options, "router": _Routed, "task_type": task, "shadow": name})
 
 
