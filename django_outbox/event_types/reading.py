@@ -60,6 +60,16 @@ def register_reader(first_word: str, reader: Callable[[Message], Message]) -> No
     _readers[first_word] = reader
 
 
+def read_argument(message: Message) -> Message:
+    """Decrypt only the argument of a consumer task's ``delay()``, and raise as ``read_message()`` does."""
+    __traceback_hide__ = True
+    try:
+        return with_decrypted_argument(message)
+    except _PERMANENT_ERRORS as error:
+        reason = f"{type(error).__name__}: {error}"
+        raise InvalidReceivedPayload(message.topic, message.schema_version, reason) from None
+
+
 def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     """Return the message with its payload validated, decrypted and upcast.
 
@@ -76,12 +86,8 @@ def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     __traceback_hide__ = True
     if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
         return reader(message) if may_decrypt else message
-    try:
-        # A call's argument is not a personal field, so every consumer gets it.
-        message = with_decrypted_argument(message)
-    except _PERMANENT_ERRORS as error:
-        reason = f"{type(error).__name__}: {error}"
-        raise InvalidReceivedPayload(message.topic, message.schema_version, reason) from None
+    # A call's argument is not a personal field, so every consumer gets it.
+    message = read_argument(message)
     if may_decrypt and message.is_received:
         message = _with_decrypted_envelope(message)
     newest = latest_version(message.topic)

@@ -60,6 +60,9 @@ from django_outbox.consumers.policy import (
     RetryLater,
 )
 from django_outbox.databases.features import uses_sql
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.event_types.call_arguments import with_decrypted_argument
+from django_outbox.event_types.reading import read_argument
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.foundation.logs import forget_frames
 from django_outbox.foundation.orm.transactions import is_managed_by_hand
@@ -96,6 +99,8 @@ class CeleryAttempt(Attempt):
         self.has_run_elsewhere = False
         """Whether the task's class has run the handler in another thread, outside this attempt."""
         self._identified = self.message
+        self._argument = self.message
+        """What the task's class is called with. The argument of a ``delay()`` is decrypted in it."""
         self._outcome: Processed | BaseException | None = None
         """What ``handle()`` has last returned or raised. Unlike ``ending``, it may not be final."""
         self._uncommitted: Processed | None = None
@@ -112,12 +117,14 @@ class CeleryAttempt(Attempt):
         """Call the task. If its class never calls ``run``, the attempt fails."""
         __traceback_hide__ = True
         self._identified = message
-        calling_attempts[self._task.name, id(message)] = self
+        self._argument = read_argument(message)
+        self.before_call()
+        calling_attempts[self._task.name, id(self._argument)] = self
         intercept_run(self._task)
         self._transactions = open_transactions()
         try:
             with self._in_request():
-                self._call(message)  # Its call of run() continues in handle().
+                self._call(self._argument)  # Its call of run() continues in handle().
         except Exception as error:
             self._confirm_commit()
             if self.ending is None:
@@ -132,6 +139,9 @@ class CeleryAttempt(Attempt):
         if self._outcome is None:
             return self.without_handler()
         return self._outcome
+
+    def before_call(self) -> None:
+        """Tell the task that it is about to be called, unless Celery has done that."""
 
     def without_handler(self) -> Processed:
         """End an attempt whose handler the task's class has not called.
@@ -271,12 +281,16 @@ class EventAttempt(CeleryAttempt):
         __traceback_hide__ = True
         try:
             with compat.as_current(self._task, self._request):
-                request = self._request
-                self._task.before_start(request.id, request.args, request.kwargs)
                 return super().apply(message)
         except Ignore:
             self.is_ignored = True
             return Processed.HANDLED
+
+    def before_call(self) -> None:
+        """Call the task's ``before_start``."""
+        __traceback_hide__ = True
+        request = self._request
+        self._task.before_start(request.id, request.args, request.kwargs)
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception, including Celery's ``Retry`` and ``Reject``."""
@@ -357,6 +371,8 @@ class EventAttempt(CeleryAttempt):
     def _request(self) -> Any:
         app = self._task.app
         message = unscoped(self.message)
+        with suppress(EncryptionError):  # It fails the attempt, of which the hooks must still hear.
+            message = with_decrypted_argument(message)
         wake_up = getattr(app.current_worker_task, "request", None)
         return Context(
             id=str(message.id),

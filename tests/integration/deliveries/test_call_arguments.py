@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
 from django_outbox.models import OutboxMessage, StoredDeadLetter
 from django_outbox.operations.personal_data.reencryption import PayloadSource
@@ -61,6 +62,45 @@ def test_so_does_a_consumer_that_leaves_personal_fields_encrypted(shop, worker, 
     worker.read()
     shop.work()
     assert handled == [NAME]
+
+
+@pytest.fixture
+def hooked(shop):
+    """A task whose class notes the payload wherever it is given the message."""
+
+    class Hooked(ConsumerTask):
+        def before_start(self, task_id, args, kwargs):
+            self.seen.append(args[0].payload["name"])
+
+        def __call__(self, message):
+            self.seen.append(message.payload["name"])
+            return super().__call__(message)
+
+        def on_success(self, outcome, task_id, args, kwargs):
+            self.seen.append(args[0].payload["name"])
+
+    @shop.task(topics=(), base=Hooked, bind=True, seen=[])
+    def ledger(self, message):
+        self.seen.append(self.request.args[0].payload["name"])
+
+    return ledger
+
+
+def test_the_class_of_the_task_gets_it_too(shop, worker, hooked):
+    hooked.delay({"name": NAME})
+    worker.read()
+    shop.work()
+    assert hooked.seen == [NAME] * 4
+
+
+def test_the_class_costs_no_attempt_while_the_keys_are_down(shop, worker, hooked, settings):
+    hooked.delay({"name": NAME})
+    worker.read()
+    settings.OUTBOX_ENCRYPTION = {
+        "KEYRINGS": {"default": {"BACKEND": f"{__name__}.UnreachableKeys"}}
+    }
+    shop.work()
+    assert states() == [("pending", 0)]
 
 
 def test_the_admin_reveals_it(worker, ledger, admin_client):
