@@ -39,8 +39,9 @@ def passed_dead_letters(queue: ConsumedQueue, consumers: Iterable[Consumer]) -> 
         f"outbox_consume cannot make later events wait for a dead letter of the queue {queue.name!r}."
         " They would be handled without it, and a requeue would run it after them.",
         hint='If your consumers can cope with that, add "on_dead": "pass" to the routes of these topics in'
-        f' OUTBOX["ROUTES"]: {", ".join(blocking)}. Otherwise, read the queue with RECEIVE_FROM, which needs'
-        " RabbitMQ and Celery.",
+        f' OUTBOX["ROUTES"]: {", ".join(blocking)}. If you have no routes yet, end the list with ("#", {{}}),'
+        " which keeps the route of all other topics. If your consumers cannot cope, read the queue with"
+        " RECEIVE_FROM, which needs RabbitMQ and Celery.",
         id="django_outbox.E226",
     )
 
