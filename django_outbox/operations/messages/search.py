@@ -19,7 +19,7 @@ from math import inf
 from time import monotonic
 from typing import Any, NamedTuple
 
-from django.db.models import Case, Max, Min, Q, QuerySet, When
+from django.db.models import Case, F, Max, Min, Q, QuerySet, When
 from django.db.models.functions import Substr
 
 from django_outbox.databases import database_for
@@ -44,8 +44,13 @@ HEAD = 60
 _COLUMNS = tuple(
     column.attname
     for column in OutboxMessage._meta.concrete_fields
-    if column.attname not in {"payload", "headers"}
+    if column.attname not in {"payload", "headers"} and not column.db_column
 )
+_RENAMED = {
+    column.db_column: F(column.attname)
+    for column in OutboxMessage._meta.concrete_fields
+    if column.db_column
+}
 
 
 class Match(NamedTuple):
@@ -263,7 +268,8 @@ def _read(
         shown = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
         rows = wanted.filter(query.bounds).order_by("-id" if newest_first else "id")
         return [Match(*row) for row in rows.values_list(*shown)[:most]]
-    parts = [part.values(*columns) for part in query.parts]
+    # The parts stand in for the table, so their columns need the names that they have there.
+    parts = [part.values(*columns, **_RENAMED) for part in query.parts]
     found = database_for(wanted.db).search(
         parts, wanted, HEAD, newest_first=newest_first, limit=most, sorts_first=sorts_first
     )
