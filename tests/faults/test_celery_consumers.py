@@ -264,10 +264,7 @@ def test_a_countdown_waits_without_blocking_and_expired_or_revoked_calls_are_dro
     assert called.handled(2) == ids
     assert worker.stop() == 0
     stored = OutboxMessage.objects.order_by("id")
-    assert [(each.topic, each.payload) for each in stored] == [
-        (BOOK, {"name": "at once"}),
-        (BOOK, {"name": "soon"}),
-    ]
+    assert [(each.topic, str(each.message_id)) for each in stored] == [(BOOK, pk) for pk in ids]
     assert Delivery.objects.latest("id").created_at >= due
     assert not StoredDeadLetter.objects.exists()
     wait_until(lambda: left_on_broker(called) == 3, "only the calls for tomorrow are back")

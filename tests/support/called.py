@@ -63,7 +63,8 @@ class Called(Woken):
         return [str(each.id) for each in messages]
 
     def publish(self, body, headers, content_type="application/json", **options):
-        with self.app.pool.acquire(block=True) as broker:
+        # A connection of the pool may be one that an earlier test has had closed.
+        with self.app.connection_for_write() as broker:
             Producer(broker.default_channel, auto_declare=False).publish(
                 body,
                 routing_key=self.events,

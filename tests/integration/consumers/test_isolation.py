@@ -163,8 +163,11 @@ def call_in_celery(shop, worker):
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}], ids=["plain", "auto"])
 def test_celery_counts_no_attempt_while_the_key_provider_is_down(call_in_celery, options):
-    with key_provider_down():
-        call_in_celery(wrapping, **options)
+    def handler(message):  # The worker has needed the keys before, to store the call.
+        with key_provider_down():
+            wrapping(message)
+
+    call_in_celery(handler, **options)
     assert states() == [("pending", 0)]
 
 
