@@ -159,6 +159,8 @@ def test_events_that_were_stored_but_not_acknowledged_take_effect_once(called, f
         else:
             broker.flow()
             broker.accept()
+        # RabbitMQ does not count unacknowledged messages. This event follows the redelivered ones.
+        ids += called.call(*events(1))
         assert_each_takes_effect_once(called, worker, ids)
 
 
@@ -284,7 +286,11 @@ def test_a_redis_that_takes_no_writes_for_a_while_loses_and_repeats_nothing(
         wait_until(lambda: redis_server.client.hlen("unacked") >= 3, "the worker holds all events")
         redis_server.refuse(how)
         database.accept()
-        wait_until(Delivery.objects.exists, "the worker has stored events")
+        # A Redis that becomes a replica disconnects its readers, and the worker then drops what it holds.
+        wait_until(
+            lambda: Delivery.objects.exists() or "Connection to broker lost" in worker.text,
+            "the worker has stored events, or has lost them to Redis",
+        )
         redis_server.accept()
         assert_each_takes_effect_once(called, worker, ids)
     assert {each["attempt"] for each in called.diary.entries("handling")} == {1}

@@ -7,6 +7,7 @@ import socket
 import struct
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import TracebackType
 
@@ -51,6 +52,7 @@ class TcpProxy:
         self.accepted = 0
         """Connections taken."""
         self._wake_r, self._wake_w = socket.socketpair()
+        self._wake_w.setblocking(False)  # Its writers hold the lock that its reader needs.
         self._selector.register(self._wake_r, selectors.EVENT_READ, None)
         self._listener: socket.socket | None = None
         self.port = free_port()
@@ -271,4 +273,5 @@ class TcpProxy:
         self._wake()
 
     def _wake(self) -> None:
-        self._wake_w.send(b"x")
+        with suppress(BlockingIOError):
+            self._wake_w.send(b"x")
