@@ -9,9 +9,11 @@ from typing import Any, TypedDict
 from uuid import UUID
 
 from django_outbox.event_types.adapters import EventInstance
+from django_outbox.event_types.registry import latest_version
 from django_outbox.keys import Key
 from django_outbox.messages import HeaderValue
 from django_outbox.producer.validation import Aggregate, default_version, topic_of_class
+lazy from django_outbox.event_types.versions import refuse_later_fields
 
 
 class _NoPayload:
@@ -92,7 +94,11 @@ class Event:
 def version_of(topic: Any, payload: Any) -> int:
     """Return the schema version of an event for which the caller gave none."""
     __traceback_hide__ = True
-    return 1 if type(payload) is dict else default_version(topic, type(payload))
+    if type(payload) is not dict:
+        return default_version(topic, type(payload))
+    if isinstance(topic, str) and latest_version(topic) not in (None, 1):
+        refuse_later_fields(topic, payload)
+    return 1
 
 
 class EventOptions(TypedDict, total=False):

@@ -91,6 +91,31 @@ def test_the_class_decides_topic_and_version_however_the_instance_is_passed(vers
     assert all(isinstance(each, TypedMessage) and each.schema_version == 2 for each in calls)
 
 
+def test_a_dict_with_a_field_of_a_later_version_must_name_its_version(versions):
+    payload = {"amount": "5.00", "currency": "USD"}
+    with transaction.atomic():
+        with pytest.raises(InvalidSchemaVersion, match=r"/currency.*schema_version=2"):
+            enqueue(TOPIC, payload)
+        with pytest.raises(InvalidSchemaVersion):
+            Event(TOPIC, payload)
+        enqueue(TOPIC, payload, schema_version=2)
+        enqueue(TOPIC, payload, schema_version=1)
+        enqueue(TOPIC, {"amount": "5.00", "note": "in no version"})
+    calls = listening(versions[1])
+    Outbox().drain()
+    assert [each.event.currency for each in calls] == ["USD", "EUR", "EUR"]
+
+
+def test_a_later_versions_field_is_also_found_in_a_list():
+    for version, line in enumerate([{"net": {}}, {"net": {}, "tax": {}}], start=1):
+        schema = {"properties": {"lines": {"items": {"properties": line}}}}
+        event_type(TOPIC, version=version)(type(f"V{version}", (), {"schema": schema}))
+    with transaction.atomic():
+        assert enqueue(TOPIC, {"lines": [{"net": 1}]}).schema_version == 1
+        with pytest.raises(InvalidSchemaVersion, match="/lines/1/tax"):
+            enqueue(TOPIC, {"lines": [{"net": 1}, {"net": 1, "tax": 1}]})
+
+
 def test_a_topic_or_version_that_contradicts_the_class_is_refused(versions):
     first, second = versions
     event = second(amount=FIVE, currency="USD")
