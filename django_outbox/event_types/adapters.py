@@ -20,6 +20,7 @@ from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, ClassVar, Protocol
 
+from django_outbox.event_types.nested_models import is_secret
 from django_outbox.event_types.schemas import Schema, escape_step
 from django_outbox.event_types.sealed_member import BodyEncoder
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields, mark_meant_by
@@ -543,7 +544,7 @@ class _SecretWriter:
         same value dumped in Python mode, which still has the secret objects.
         """
         __traceback_hide__ = True
-        if _is_secret(python_dump):
+        if is_secret(python_dump):
             value = python_dump.get_secret_value()
             mask = _MASK if value else ""
             if json_dump not in (mask, str(python_dump)):
@@ -558,7 +559,7 @@ class _SecretWriter:
         ):
             steps = json_dump.items() if isinstance(json_dump, dict) else enumerate(json_dump)
             items = python_dump.values() if isinstance(python_dump, dict) else python_dump
-            if isinstance(python_dump, dict) and any(map(_is_secret, python_dump)):
+            if isinstance(python_dump, dict) and any(map(is_secret, python_dump)):
                 raise _UnprotectedSecret(
                     "a pydantic secret is used as a dictionary key, but keys are not"
                     " encrypted. Store the secret as a value instead."
@@ -586,16 +587,12 @@ def _has_length(value: Any) -> bool:
     return hasattr(value, "__len__") and not isinstance(value, str | bytes)
 
 
-def _is_secret(value: Any) -> bool:
-    return hasattr(value, "get_secret_value")
-
-
 def _holds_secret(value: Any) -> bool:
     if isinstance(value, dict):
         return any(map(_holds_secret, value.values()))
     if _has_length(value):
         return any(map(_holds_secret, value))
-    return _is_secret(value)
+    return is_secret(value)
 
 
 @cache

@@ -1,15 +1,17 @@
-"""Find the pydantic models, msgspec Structs and dataclasses in a payload.
+"""Find the pydantic models, msgspec Structs, dataclasses and pydantic secrets in a payload.
 
-Their classes may mark fields that the event type does not.
+Their classes may mark values that the event type does not.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
-from typing import Any
+from typing import Any, Final
 
 from django_outbox.event_types.schemas import escape_step
+
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 def is_model(value: Any) -> bool:
@@ -21,18 +23,27 @@ def _is_struct(value: Any) -> bool:
     return hasattr(type(value), "__struct_fields__")
 
 
-def nested_models(value: Any, tree: Any, pointer: str = "") -> Iterator[tuple[type[Any], Any, str]]:
-    """Yield the class, the JSON value and the JSON pointer of each model below ``value``.
+def is_secret(value: Any) -> bool:
+    """Return whether the value is one of pydantic's secrets, such as a ``SecretStr``."""
+    return hasattr(type(value), "get_secret_value")
+
+
+def nested_instances(value: Any, tree: Any, pointer: str = "") -> Iterator[tuple[Any, Any, str]]:
+    """Yield each model and each secret below ``value``, with its JSON value and its JSON pointer.
 
     ``tree`` is ``value`` as JSON. A field can hold a subclass, or as ``Any`` a model that its schema does not describe.
     """
     __traceback_hide__ = True
     for key, below in _written_parts(value, tree):
-        if isinstance(tree[key], dict | list):
-            path = f"{pointer}/{escape_step(str(key))}"
+        if type(below) in _SCALARS:
+            continue
+        path = f"{pointer}/{escape_step(str(key))}"
+        if is_secret(below):
+            yield below, tree[key], path
+        elif isinstance(tree[key], dict | list):
             if is_model(below) or _is_struct(below) or is_dataclass(below):
-                yield type(below), tree[key], path
-            yield from nested_models(below, tree[key], path)
+                yield below, tree[key], path
+            yield from nested_instances(below, tree[key], path)
 
 
 def _written_parts(value: Any, tree: Any) -> list[tuple[Any, Any]]:

@@ -25,7 +25,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import field_values, unprotected_field
-from django_outbox.event_types.nested_models import is_model, nested_models
+from django_outbox.event_types.nested_models import is_model, is_secret, nested_instances
 from django_outbox.event_types.registry import (
     EventType,
     all_event_types,
@@ -483,11 +483,14 @@ def check_annotations(event_type: EventType, given: Any, tree: Any) -> None:
     is the payload, decoded from its JSON text.
     """
     __traceback_hide__ = True
-    instances = list(nested_models(given, tree))
+    instances = list(nested_instances(given, tree))
     if type(given) is not event_type.definition:
-        instances.insert(0, (type(given), tree, ""))
-    for kind, value, pointer in instances:
-        if path := unprotected_field(kind, value, event_type.sensitive_fields.protect, pointer):
+        instances.insert(0, (given, tree, ""))
+    for instance, value, pointer in instances:
+        kind = type(instance)
+        if is_secret(instance):
+            _check_secret(event_type, instance.get_secret_value(), value, pointer)
+        elif path := unprotected_field(kind, value, event_type.sensitive_fields.protect, pointer):
             name = event_type.definition.__name__
             advice = f"Mark it in {name}, or register {kind.__name__} as an event type of its own."
             if pointer:
@@ -500,6 +503,21 @@ def check_annotations(event_type: EventType, given: Any, tree: Any) -> None:
                 f"{kind.__name__} marks {path} as personal and the event type does not, so it would be"
                 f" sent in plaintext. {advice}",
             )
+
+
+def _check_secret(event_type: EventType, secret: Any, written: Any, pointer: str) -> None:
+    """Refuse a serializer that writes a whole secret. It may write a part, such as the last digits."""
+    __traceback_hide__ = True
+    if isinstance(secret, bytes):
+        secret = secret.decode(errors="replace")
+    if secret and written == secret and not event_type.sensitive_fields.protect(pointer):
+        path = "/".join(_shown(unescape_step(step)) for step in pointer.split("/")[1:])
+        raise InvalidPayload(
+            event_type.topic,
+            "payload",
+            f"a serializer writes the secret /{path}, so it would be sent in plaintext. Remove the"
+            ' serializer, which enqueue() does not need, or mark the field with "x-gdpr-sensitive".',
+        )
 
 
 def check_declared(event_type: EventType, given: Any, tree: Any) -> None:

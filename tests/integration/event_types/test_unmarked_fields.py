@@ -46,14 +46,14 @@ def register():
 
 def stored(payload, topic=TOPIC):
     with transaction.atomic():
-        return json.dumps(enqueue(topic, payload).payload)
+        return json.dumps(enqueue(topic, payload, schema_version=1).payload)
 
 
 def refusal(error_class, payload, topic=TOPIC):
     with pytest.raises(error_class) as alone:
         stored(payload, topic)
     with pytest.raises(error_class), transaction.atomic():
-        enqueue_many([Event(topic, payload)])
+        enqueue_many([Event(topic, payload, schema_version=1)])
     assert not OutboxMessage.objects.exists()
     assert SECRET not in str(alone.value)
     return str(alone.value)
@@ -279,3 +279,23 @@ def test_the_event_types_own_model_may_add_fields_but_no_marked_values(register)
     nested = Serialised(anything={"guests": [Camel(passportNo=SECRET)]})
     assert "Camel marks /passportNo" in refusal(InvalidPayload, nested)
     assert SECRET not in stored(Serialised(passport=SECRET))
+
+
+@pytest.mark.parametrize("when_used", ["json", "always"])
+def test_a_serializer_cannot_write_a_whole_secret_in_plaintext(register, when_used):
+    class Login(pydantic.BaseModel):
+        token: pydantic.SecretStr | None = None
+        marked: pydantic.SecretStr | None = pydantic.Field(None, json_schema_extra=MARK)
+        card: pydantic.SecretStr | None = None
+
+        @pydantic.field_serializer("token", "marked", when_used=when_used)
+        def whole(self, value) -> str | None:
+            return value and value.get_secret_value()
+
+        @pydantic.field_serializer("card", when_used=when_used)
+        def last_letters(self, value) -> str | None:
+            return value and value.get_secret_value()[-4:]
+
+    register(Login)
+    assert "writes the secret /token" in refusal(InvalidPayload, Login(token=SECRET))
+    assert SECRET not in stored(Login(marked=SECRET, card=SECRET))
