@@ -226,7 +226,7 @@ class ConsumerMixin:
             retry=self._retries().retry,
             database=self.database,
             retry_on=self.retry_on,
-            fail_on=self.fail_on,
+            fail_on=self._retries().fail_on or None,
             outage_on=self.outage_on,
             attempt_class=partial(_create_attempt, self),
         )
@@ -260,7 +260,7 @@ class ConsumerMixin:
         schedule = cls.retry_schedule
         try:
             delays = None if schedule is None else read_schedule(schedule, "retry_schedule")
-            return AttemptOptions.read(
+            options = AttemptOptions.read(
                 retry=delays,
                 retry_on=cls.retry_on,
                 fail_on=cls.fail_on,
@@ -271,6 +271,10 @@ class ConsumerMixin:
         except ValueError as error:
             name = getattr(cls, "name", cls.__name__)
             raise ImproperlyConfiguredOutbox(f"Task {name!r}: {error}") from None
+        # Celery ends a task after these exceptions, whereas a consumer would retry them.
+        named = (*options.retry_on, *options.fail_on, *options.outage_on)
+        final = [kind for kind in getattr(cls, "dont_autoretry_for", ()) if kind not in named]
+        return replace(options, fail_on=(*options.fail_on, *final))
 
     @property
     def retry_policy(self) -> RetryPolicy:

@@ -228,7 +228,13 @@ def test_a_task_follows_its_retry_schedule(database, app):
 
 @pytest.mark.parametrize(
     ("options", "attempts"),
-    [({"fail_on": ValueError}, 1), ({"retry_on": OSError}, 1), ({"retry_on": ValueError}, 3)],
+    [
+        ({"fail_on": ValueError}, 1),
+        ({"retry_on": OSError}, 1),
+        ({"retry_on": ValueError}, 3),
+        ({"autoretry_for": (Exception,), "dont_autoretry_for": (ValueError,)}, 1),
+        ({"dont_autoretry_for": (ValueError,), "retry_on": ValueError}, 3),
+    ],
 )
 def test_a_task_is_retried_only_after_the_exceptions_that_it_names(
     database, app, options, attempts
