@@ -10,7 +10,8 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime, time
-from inspect import getattr_static
+from functools import cache
+from inspect import getattr_static, isfunction, unwrap
 from typing import Any, Final
 
 from django.core.mail import EmailMessage, EmailMultiAlternatives
@@ -60,6 +61,8 @@ def packed_attributes(message: EmailMessage, backend: type | None) -> dict[str, 
     # Any backend but Django's own may pass the mail on to Anymail.
     options = frozenset() if packages[0] == "django" else ANYMAIL_OPTIONS | declared
     names = _names(message, with_properties=packages[0] not in ("django", "anymail"))
+    if packages[0] not in ("django", "anymail"):
+        options |= names & _probed_names(backend)
     found = {}
     for name in sorted((names | ANYMAIL_OPTIONS | options) - _STANDARD):
         if name not in options:
@@ -90,6 +93,22 @@ def _names(message: EmailMessage, *, with_properties: bool) -> set[str]:
         if not is_computed or (with_properties and not callable(defined)):
             names.add(name)
     return {name for name in names if not name.startswith("_")}
+
+
+@cache
+def _probed_names(backend: type | None) -> frozenset[str]:
+    """Return the texts in the backend's methods that call ``hasattr()`` or ``getattr()``.
+
+    An ordinary mail lacks a backend's options, so the backend has to ask for them by name.
+    """
+    names: set[str] = set()
+    for base in getattr(backend, "__mro__", ()):
+        if base.__module__.partition(".")[0] != "django":
+            for method in filter(isfunction, vars(base).values()):
+                code = unwrap(method).__code__
+                if {"hasattr", "getattr"}.intersection(code.co_names):
+                    names.update(text for text in code.co_consts if isinstance(text, str))
+    return frozenset(names)
 
 
 def _is_unset(value: object) -> bool:

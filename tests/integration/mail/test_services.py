@@ -248,6 +248,9 @@ def test_only_a_backend_that_reads_the_option_refuses_the_mail(database, setting
 class OwnBackend(locmem.EmailBackend):
     message_options = ("campaign",)
 
+    def recipients(self, message):
+        return getattr(message, "personalizations", message.to)
+
 
 def test_a_backend_of_the_project_gets_properties_and_can_name_its_options(
     service, outbox_settings
@@ -264,6 +267,9 @@ def test_a_backend_of_the_project_gets_properties_and_can_name_its_options(
     assert (mail.outbox[0].stream, mail.outbox[0].priority) == ("broadcast", 1)
     with pytest.raises(UnstorableOption, match="campaign"):
         send(campaign=object())
+    with pytest.raises(UnstorableOption, match="personalizations"):
+        send(personalizations=[object()])
+    send(request=object())  # The backend does not read this one.
 
 
 @pytest.mark.parametrize(
