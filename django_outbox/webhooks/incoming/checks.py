@@ -20,6 +20,7 @@ from django_outbox.messages.routing import INCOMING_WEBHOOKS
 from django_outbox.models import OutboxMessage
 from django_outbox.webhooks.incoming.models import ReceivedWebhook
 from django_outbox.webhooks.incoming.senders import SETTING, configured_senders, read_sender
+from django_outbox.webhooks.incoming.verifiers import Shopify, Stripe
 
 
 def check_incoming(**kwargs: Any) -> list[checks.CheckMessage]:
@@ -86,3 +87,17 @@ def _check_consumers() -> Iterator[checks.CheckMessage]:
                     hint=f"Write '{INCOMING_WEBHOOKS}.<sender>.<event type>' with a sender from {SETTING}.",
                     id="django_outbox_webhooks.E023",
                 )
+            elif first == INCOMING_WEBHOOKS and _is_too_short(name, rest[:-1]):
+                yield checks.Error(
+                    f"The consumer {consumer.name!r} handles {pattern!r}, but each event type of this"
+                    " sender has several words.",
+                    hint="'*' matches one word. Use '#' for any number of words.",
+                    id="django_outbox_webhooks.E023",
+                )
+
+
+def _is_too_short(name: str, words: list[str]) -> bool:
+    """Return whether these words of a pattern can match only event types that the sender never has."""
+    sender, _ = read_sender(name)
+    has_long_types = sender is not None and isinstance(sender.verifier, Stripe | Shopify)
+    return has_long_types and len(words) == 1 and words != ["#"]

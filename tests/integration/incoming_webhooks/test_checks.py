@@ -66,6 +66,9 @@ def test_ids_must_be_in_the_outboxs_database(configure, settings):
     [
         ("strpie.#", {"E023"}),
         ("stripe", {"E023"}),
+        ("stripe.*", {"E023"}),
+        ("stripe.invoice", {"E023"}),
+        ("stripe.invoice.*", set()),
         ("stripe.#", set()),
         ("#", set()),
         ("*.a", set()),
