@@ -46,7 +46,11 @@ from django_outbox.encryption.parts import Part
 
 _NAME = re.compile(r"(?=.{1,30}$)[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _TAKEN_NAMES = ("default", "exact", "iexact", "in", "isnull")
-_NAMED_COLUMN = re.compile(rf"[0-9a-f]{{{crypto.TAG_HEX_DIGITS}}}|{crypto.VERSION}\..*", re.DOTALL)
+_TAG = re.compile(rf"(.+:)?[0-9a-f]{{{crypto.TAG_HEX_DIGITS}}}|{crypto.VERSION}\..*", re.DOTALL)
+_HOLDS_HASHES = (
+    "The column of a blind index holds hashes. Filter by the encrypted field instead, and add the"
+    " index_name if there is one, as in tax_id=… or tax_id__last4=…"
+)
 
 
 class _TagOfSavedRow(DeferredAttribute):
@@ -62,16 +66,18 @@ class _TagOfSavedRow(DeferredAttribute):
         return super().__get__(instance, cls)
 
 
-class _NamedTags(models.CharField):
-    """The type of a named index's column, which refuses to be compared with a plaintext value."""
+class _Tags(models.CharField):
+    """The type of an index's column, which refuses to be compared with a plaintext value."""
+
+    def get_lookup(self, lookup_name: str) -> Any:
+        if lookup_name in ("iexact", "contains", "icontains"):  # They do not prepare their value.
+            raise FieldError(_HOLDS_HASHES)
+        return super().get_lookup(lookup_name)
 
     def get_prep_value(self, value: Any) -> Any:
         __traceback_hide__ = True
-        if value is not None and not _NAMED_COLUMN.fullmatch(str(value)):
-            raise FieldError(
-                "The column of a blind index holds hashes. Filter by the encrypted field and the"
-                " index_name instead, as in tax_id__last4=…"
-            )
+        if value is not None and not _TAG.fullmatch(str(value)):
+            raise FieldError(_HOLDS_HASHES)
         return value
 
 
@@ -124,14 +130,12 @@ class BlindIndexField(models.GeneratedField):
         self.label = f"{index_name}-{definition}" if self.is_named else ""
         if not kwargs.get("unique"):
             kwargs.setdefault("db_index", True)
-        column: type[models.CharField[Any, Any]]
-        if self.is_named:
-            column, expression = _NamedTags, _named_expression(source, self.label)
-        else:
-            column, expression = models.CharField, _tag_expression(source)
+        expression = (
+            _named_expression(source, self.label) if self.label else _tag_expression(source)
+        )
         super().__init__(
             expression=expression,
-            output_field=column(max_length=crypto.TAG_LENGTH),
+            output_field=_Tags(max_length=crypto.TAG_LENGTH),
             db_persist=True,
             serialize=False,
             **kwargs,

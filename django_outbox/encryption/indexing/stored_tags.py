@@ -39,13 +39,14 @@ def kids_in_column(rows: Any, column: str) -> set[str]:
     """Return the key ids with which an indexed column's tags begin, by one short query for each."""
     kids = set()
     tags = rows.order_by(column).values_list(column, flat=True)
-    after = {f"{column}__gt": ""}
+    after = {f"{column}__gt": Value("")}
     while found := list(tags.filter(**after)[:1]):
         kid = found[0].partition(":")[0]
         kids.add(kid)
         # The bound skips the key's tags in the index. The rest is for collations that sort them later.
-        after = {f"{column}__gt": f"{kid}:{'f' * crypto.TAG_HEX_DIGITS}"}
-        tags = tags.exclude(**{f"{column}__startswith": f"{kid}:"}).exclude(**{column: found[0]})
+        after = {f"{column}__gt": Value(f"{kid}:{'f' * crypto.TAG_HEX_DIGITS}")}
+        tags = tags.exclude(**{f"{column}__startswith": f"{kid}:"})
+        tags = tags.exclude(**{column: Value(found[0])})
     return kids
 
 

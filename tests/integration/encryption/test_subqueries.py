@@ -258,6 +258,14 @@ def test_the_tags_of_different_columns_are_not_compared(query):
         list(query())
 
 
+@pytest.mark.parametrize(
+    "lookup", [{"tax_id_index": "1"}, {"tax_id_index__in": ["1"]}, {"tax_id_index__icontains": "1"}]
+)
+def test_tags_are_not_compared_with_a_plaintext_value(lookup):
+    with pytest.raises(FieldError, match="holds hashes"):
+        list(customers.filter(**lookup))
+
+
 def test_the_tags_of_one_column_are_compared():
     ada = customers.create(tax_id="1", surname="Byron")
     customers.create(tax_id="2", surname="Byron")
