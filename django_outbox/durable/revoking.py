@@ -117,7 +117,9 @@ def _revoke(
     deliveries = Delivery.objects.using(database.alias)
     with database.reading_by_index():
         calls = stored_calls(database.alias).filter(correlation_id__in=task_ids)
-        rows = list(calls.values_list("message_id", "correlation_id", "revoked_at"))
+        similar = calls.values_list("message_id", "correlation_id", "revoked_at")
+        wanted = set(task_ids)
+        rows = [row for row in similar if row[1] in wanted]  # MySQL ignores case and accents.
         named = Q(message_id__in={each[0] for each in rows})
         # The outbox comes first, so that a call which gets its delivery meanwhile is not missed.
         found = {
@@ -125,7 +127,7 @@ def _revoke(
             *deliveries.filter(may(Verb.REVOKE, Delivery), named).values_list("message_id"),
         }
         # The other ids may be those of steps that have no row yet, or that a replay will start again.
-        steps = set(task_ids) - {task_id for key, task_id, mark in rows if mark or (key,) in found}
+        steps = wanted - {task_id for key, task_id, mark in rows if mark or (key,) in found}
         earlier, is_complete = calls_before(steps, database.alias) if steps else ({}, True)
     if not is_complete and steps.difference((each[1] for each in rows), *earlier.values()):
         _report_step("too many calls are stored to search them all")

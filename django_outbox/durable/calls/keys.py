@@ -102,7 +102,10 @@ def cancel_task(task_id: str) -> Cancellation:
         rows = rows.filter(kind__in=CALL_KINDS, correlation_id=task_id)
         # Pending and settled rows are in different indexes. A project may reuse a task id.
         parts = (rows.filter(status=Status.PENDING), rows.exclude(status=Status.PENDING))
-        ids = {each for part in parts for each in part.values_list("message_id", flat=True)}
+        similar = [
+            row for part in parts for row in part.values_list("message_id", "correlation_id")
+        ]
+        ids = {key for key, own in similar if own == task_id}  # MySQL ignores case and accents.
         results = [cancel_message(database, each) for each in sorted(ids)]
         if not results:
             return Cancellation.NOT_FOUND

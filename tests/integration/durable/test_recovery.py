@@ -48,6 +48,15 @@ def test_a_revoked_call_does_not_stand_in_for_a_new_one(durable, pay, first):
     assert (booked(), first.state) == ([2], "REVOKED")
 
 
+@pytest.mark.parametrize("withdraw", [lambda it: it.revoke(), lambda it: cancel_task(it.id)])
+def test_a_task_id_that_differs_only_in_case_is_another_call(durable, pay, withdraw):
+    lower = pay.apply_async([1], task_id="pay-a")
+    pay.apply_async([2], task_id="pay-A")
+    withdraw(lower)
+    durable.later()
+    assert booked() == [2]
+
+
 def test_a_restored_call_has_no_error_and_can_be_cancelled(durable, pay, first):
     run(*DISCARD), run(*RESTORE)
     assert not any(each.objects.exclude(last_error="") for each in (OutboxMessage, Delivery))
