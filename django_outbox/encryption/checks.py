@@ -605,11 +605,22 @@ def check_admin(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     ]
 
 
+def _tests_only_for_null(model: type[Model], item: Any) -> bool:
+    """Return whether the item is an ``EmptyFieldListFilter`` on a field that cannot hold an empty text."""
+    from django.contrib.admin import EmptyFieldListFilter
+
+    if not isinstance(item, list | tuple) or item[-1] is not EmptyFieldListFilter:
+        return False
+    return not any(field.empty_strings_allowed for field in _encrypted(model, [item]))
+
+
 def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
     name = type(admin).__name__
     for option in ("search_fields", "list_filter", "ordering", "date_hierarchy"):
         named = getattr(admin, option, None) or ()
-        for field in _encrypted(admin.model, [named] if isinstance(named, str) else named):
+        items = [named] if isinstance(named, str) else named
+        comparing = [item for item in items if not _tests_only_for_null(admin.model, item)]
+        for field in _encrypted(admin.model, comparing):
             hint = "Leave it out."
             if option == "list_filter":
                 hint = (

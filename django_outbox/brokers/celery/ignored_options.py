@@ -8,11 +8,10 @@ if the task's own code does not read them.
 from __future__ import annotations
 
 import dis
-import inspect
 from collections.abc import Iterator
 from difflib import get_close_matches
 from types import CodeType, FunctionType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from django.core import checks
 
@@ -71,14 +70,18 @@ def is_read_by(task: Any, name: str) -> bool:
             function = value.fget if isinstance(value, property) else value
             if not isinstance(function, FunctionType | staticmethod | classmethod):
                 continue
-            code = getattr(inspect.unwrap(cast("Any", function)), "__code__", None)
-            if code and _reads(code, name):
-                return True
+            while function is not None:  # A decorator may read it too.
+                code = getattr(function, "__code__", None)
+                if code and _reads(code, name):
+                    return True
+                function = getattr(function, "__wrapped__", None)
     return False
 
 
 def _reads(code: CodeType, name: str) -> bool:
     if any(it.opname == "LOAD_ATTR" and it.argval == name for it in dis.get_instructions(code)):
+        return True
+    if "getattr" in code.co_names and name in code.co_consts:
         return True
     return any(isinstance(each, CodeType) and _reads(each, name) for each in code.co_consts)
 

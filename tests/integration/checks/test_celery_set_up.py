@@ -1,5 +1,6 @@
 """The checks of the set-up, and the entries of beat."""
 
+import functools
 import sys
 from types import SimpleNamespace
 
@@ -216,6 +217,18 @@ def test_an_attribute_that_the_task_reads_is_its_own(shop):
     shop.task(bind=True, timeout=5, autoretry_for=[OSError])(lambda self, message: self.timeout)
     shop.task(name="news", base=Task, bind=True, topics=["sport"])(lambda self: self.topics)
     assert not {"django_outbox.E266", "django_outbox.E213"} & reported().keys()
+
+
+def test_an_attribute_that_a_decorator_or_getattr_reads_is_the_tasks_own(shop):
+    def handler(self, message):
+        return getattr(self, "batch", 1)
+
+    @functools.wraps(handler)
+    def limited(self, message):
+        return self.timeout, handler(self, message)
+
+    shop.task(bind=True, timeout=5, batch=2)(limited)
+    assert "django_outbox.E266" not in reported()
 
 
 @pytest.mark.parametrize("topics", [dict, [dict], [5], [dict, "order.*"]])

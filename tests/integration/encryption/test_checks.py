@@ -39,7 +39,7 @@ from django_outbox.encryption.checks import (
 from django_outbox.encryption.conversion.stored_checks import check_stored
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.keys.keyrings import Keyring
-from tests.encryptionapp.models import Customer
+from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import FarKeys, entry, wrong_entry
 from tests.support.small_project import SmallProject
 
@@ -435,6 +435,14 @@ def test_an_admin_class_that_would_compare_tokens(options: dict[str, Any], expec
     assert ids(messages) == expected
     if "list_filter" in options and expected:
         assert "SimpleListFilter" in str(messages[0].hint)
+
+
+def test_a_filter_for_empty_values_is_accepted_if_it_only_tests_for_null():
+    site = admin.AdminSite("checked")
+    filters = [(name, admin.EmptyFieldListFilter) for name in ("date", "text")]
+    site.register(Everything, list_filter=filters)
+    [message] = [m for m in check_admin() if m.obj is type(site._registry[Everything])]
+    assert "'text'" in message.msg
 
 
 # Stored values.
