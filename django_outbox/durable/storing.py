@@ -26,6 +26,7 @@ from django_outbox.durable.calls.bypass import (
 )
 from django_outbox.durable.calls.keys import KEY_OPTION
 from django_outbox.durable.calls.origin import note_origin
+from django_outbox.durable.calls.snapshots import snapshot
 from django_outbox.durable.calls.storing import (
     Captured,
     NewCall,
@@ -92,7 +93,8 @@ class Outgoing:
         """Send the message as Celery would have, but only after the commit if it needs that."""
         report_bypass(self.name, reason)
         database = database_for(outbox_alias())
-        after_commit = partial(on_commit, partial(self._send, None), database.alias)
+        kept = replace(self, message=snapshot(self.app, self.message, self.options))
+        after_commit = partial(on_commit, partial(kept._send, None), database.alias)
         if self.joins_handler(database, after_commit):
             return
         if not (has_transaction(database) and self.needs_commit):

@@ -6,8 +6,7 @@ Relays know only the app's broker, so such a call is never stored. It waits for 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import nullcontext, suppress
-from copy import deepcopy
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -18,6 +17,7 @@ from django_outbox.durable import refusals
 from django_outbox.durable.calls.bypass import Bypass, explain, is_excluded, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION
 from django_outbox.durable.calls.origin import note_origin
+from django_outbox.durable.calls.snapshots import snapshot
 from django_outbox.durable.calls.storing import details_of
 from django_outbox.durable.calls.task_classes import is_for_outbox
 from django_outbox.durable.calls.writing import has_transaction
@@ -83,9 +83,7 @@ def send_to_other_broker(
         _refuse_promises(app, name, message, has_key=KEY_OPTION in options)
         note_origin(name, message.headers, is_stored=False)
         report_bypass(name, Bypass.OTHER_BROKER)
-    kept = message
-    with suppress(Exception):  # The caller may change the arguments before the commit.
-        kept = deepcopy(message)
+    kept = snapshot(app, message, options)
     later = partial(_send_on_copy, app, send, producer.connection, name, kept, options)
     wait = partial(wait_for_commit, message, later)
     if (handler := running_handler.get()) and handler.tie(app, name, message, wait):

@@ -11,6 +11,7 @@ from celery import Celery, chain, chord, group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import Retry
 from django.db import transaction
+from kombu.exceptions import EncodeError
 
 from django_outbox import conf, using_outbox
 from django_outbox.consumers import Consumer, consumer, process_once
@@ -225,6 +226,22 @@ def test_a_call_for_another_broker_waits_for_the_commit(shop, mail, sent):
     fail_and_handle(call)
     assert sent() == [[1], [2]]
     assert not calls().exists()
+
+
+def test_a_call_that_waits_in_memory_has_the_arguments_of_its_moment(mail, sent):
+    other = Celery(broker="memory://other/", set_as_current=False, fixups=[])
+
+    def call():
+        batch = []
+        for number in (1, 2):
+            batch.append(number)
+            other.send_task(mail.name, [batch], queue=mail.name)
+            batch.clear()
+
+    handle(call)
+    assert sent() == [[[1]], [[2]]]
+    with pytest.raises(EncodeError):
+        handle(lambda: other.send_task(mail.name, [object()], queue=mail.name))
 
 
 @pytest.mark.filterwarnings("ignore:.*PROTOCOL_TLS")
