@@ -64,14 +64,12 @@ def is_durable(app: Any, name: str) -> bool:
 def is_stored(app: Any, name: str) -> bool:
     """Return whether the calls of the named task are stored because of ``DURABLE``.
 
-    If the task is not durable, because it is unknown or has its own strategy, they are stored only until a
-    relay sends them to the broker. ``OutboxCelery`` does that by itself.
+    If the task is not durable, because it is unknown, is a consumer task or has its own strategy, they are
+    stored only until a relay sends them to the broker. ``OutboxCelery`` does that by itself.
     """
     if app not in durable_apps or not is_selected(name):
         return False
-    if uses_outbox(app):
-        return is_durable(app, name)
-    return is_ordinary(app.tasks.get(name))
+    return not uses_outbox(app) or is_durable(app, name)
 
 
 def durable_tasks(app: Any) -> dict[str, Any]:

@@ -15,7 +15,12 @@ from kombu.common import Broadcast
 
 from django_outbox import Replace, Unique
 from django_outbox.consumers import consumer
-from django_outbox.contrib.celery import cancel_task, send_through_outbox, send_with_key
+from django_outbox.contrib.celery import (
+    ConsumerTask,
+    cancel_task,
+    send_through_outbox,
+    send_with_key,
+)
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.exceptions import (
     CallNotCommitted,
@@ -109,6 +114,16 @@ def test_a_call_that_cannot_be_durable_is_stored_until_the_broker_has_it(durable
     sent = durable.work() + durable.work(f"{queue}-2")
     assert sent == ([] if call == "broadcast" else [name])
     assert OutboxMessage.objects.get().status == "published"
+
+
+def test_the_call_of_a_consumer_task_commits_or_rolls_back_too(durable):
+    ledger = durable.app.task(name="shop.ledger", base=ConsumerTask, shared=False)(lambda it: None)
+    with transaction.atomic():
+        ledger.delay({"rolled": "back"})
+        transaction.set_rollback(True)
+    ledger.delay({})
+    assert list(OutboxMessage.objects.values_list("kind", "status")) == [("celery_task", "pending")]
+    assert durable.work() == ["shop.ledger"]
 
 
 @pytest.mark.parametrize("keys", [{"EXCLUDE": ["other.#"]}, {"OUTSIDE_TRANSACTION": "send"}])
