@@ -381,6 +381,7 @@ class EventAttempt(CeleryAttempt):
             kwargs={},
             retries=self.number - 1,
             headers=dict(message.headers),
+            properties={},
             hostname=getattr(wake_up, "hostname", None),
             delivery_info=getattr(wake_up, "delivery_info", None),
             called_directly=False,
