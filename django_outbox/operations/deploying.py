@@ -31,12 +31,17 @@ from django_outbox.models import Destination, Owner
 _REFUSALS = (TablesOfAnotherProject, ConsumerMayBeRenamed)
 
 
-def before_migrate(*, using: str, **kwargs: Any) -> None:
-    """Refuse before anything is migrated. This is a ``pre_migrate`` receiver."""
+def before_migrate(*, using: str, plan: Iterable[Any] = (), **kwargs: Any) -> None:
+    """Refuse before anything is migrated. This is a ``pre_migrate`` receiver.
+
+    The commands that settle a rename need the present tables. So if those are still to be migrated, a
+    rename is left to ``after_migrate()``.
+    """
     if not is_running_tests() and _is_migrated_in(using):
         with _as_command_error(), serving_if_listed(using):
             refuse_other_owner(using)
-            _refuse_renamed(using)
+            if not any(migration.app_label == Owner._meta.app_label for migration, _ in plan):
+                _refuse_renamed(using)
 
 
 def after_migrate(*, using: str, **kwargs: Any) -> None:

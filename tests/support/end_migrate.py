@@ -6,10 +6,12 @@ from django.apps import apps
 from django.db.models.signals import post_migrate, pre_migrate
 
 
-def begin_migrate(using="default"):
-    """Send ``pre_migrate``, as ``migrate`` does if there is nothing to apply."""
+def begin_migrate(using="default", plan=()):
+    """Send ``pre_migrate``. By default there is nothing to apply."""
     config = apps.get_app_config("django_outbox")
-    pre_migrate.send(config, app_config=config, using=using, apps=apps, plan=[], stdout=StringIO())
+    pre_migrate.send(
+        config, app_config=config, using=using, apps=apps, plan=plan, stdout=StringIO()
+    )
 
 
 def end_migrate(using="default"):

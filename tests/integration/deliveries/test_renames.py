@@ -10,6 +10,7 @@ from io import StringIO
 import pytest
 from celery import Celery
 from django.core.management import CommandError, call_command
+from django.db.migrations import Migration
 from django.db.models import F
 from django.utils import timezone
 
@@ -124,6 +125,17 @@ def test_a_new_name_for_the_topics_of_a_missing_consumer_is_refused(outside_test
         assert advice in str(refusal.value)
     assert stored() == [OLD]
     assert booked() == []
+
+
+def test_an_upgrade_is_refused_only_once_the_commands_of_the_advice_can_run(outside_tests):
+    deploy(OLD)
+    with code(NEW):
+        with pytest.raises(CommandError):
+            begin_migrate(plan=[(Migration("0002_more", "shop"), False)])
+        begin_migrate(plan=[(Migration("0099_more", "django_outbox"), False)])
+        with pytest.raises(CommandError, match=f"--merge {OLD} --into {NEW}"):
+            end_migrate()
+    assert stored() == [OLD]
 
 
 def test_a_name_that_a_received_message_has_mentioned_is_still_new(outside_tests):
