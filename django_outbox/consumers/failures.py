@@ -250,6 +250,23 @@ def _place(row: StoredFailure) -> dict[str, Any]:
     }
 
 
+def move_failures(rows: QuerySet[StoredFailure], consumer: str) -> None:
+    """Give these failures to another consumer. Their tracebacks are encrypted for the name."""
+    __traceback_hide__ = True
+    for row in rows:
+        stored = rows.filter(pk=row.pk)
+        if _ENCRYPTED not in (row.traceback or {}):
+            stored.update(consumer=consumer)
+            continue
+        try:
+            text = traceback_in(row)
+            row.consumer = consumer
+            row.traceback = encrypted_traceback(row, text)
+        except EncryptionError:  # It could never be decrypted under the new name.
+            row.traceback = None
+        stored.update(consumer=consumer, traceback=row.traceback)
+
+
 def failures_of(message: Message) -> list[StoredFailure]:
     """Return the latest stored failure of each consumer for this message."""
     with suppress(UnknownTenant), in_tenant_of(message):

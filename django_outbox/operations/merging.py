@@ -19,6 +19,7 @@ from uuid import UUID
 from django.db.models import OuterRef, Q, QuerySet
 
 from django_outbox.conf import celery_app_path
+from django_outbox.consumers.failures import move_failures
 from django_outbox.consumers.inbox import inbox_alias, inbox_name
 from django_outbox.consumers.registry import (
     REACTION_SUFFIX,
@@ -389,7 +390,11 @@ def _move_inbox(name: str, consumer: Consumer, message_ids: Sequence[UUID] | Non
                 failed = own.filter(chosen, state=CallState.FAILED)
                 for chunk in _chunks(failed, Q(_is_in(theirs, *key), state=CallState.FAILED)):
                     chunk.delete()
-            _update(theirs.filter(chosen), ~_is_in(own, *key), consumer=kept)
+            for chunk in _chunks(theirs.filter(chosen), ~_is_in(own, *key)):
+                if model is StoredFailure:
+                    move_failures(chunk, kept)
+                else:
+                    chunk.update(consumer=kept)
     if message_ids is not None:
         return  # The sequences also protect the topics that stay.
     for alias in {inbox, alias_for(AggregateCursor)}:

@@ -16,6 +16,7 @@ from django.utils import timezone
 
 from django_outbox.celery_workers.passes.on_commit import wake_on_commit
 from django_outbox.consumers import consumer, once_outside, process_once
+from django_outbox.consumers.failures import traceback_in
 from django_outbox.consumers.registry import isolated_registry, register_declared
 from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers, store_destinations
@@ -29,6 +30,7 @@ from django_outbox.models import (
     ExternalCall,
     Pause,
     ProcessedMessage,
+    StoredFailure,
 )
 from django_outbox.testing import make_message
 from tests.support.databases import on_every_database
@@ -480,6 +482,7 @@ def test_a_merge_keeps_dead_letters_their_requests_and_their_reactions():
         consume()
     with release(NEW, **options, on_give_up=lambda message, cause: reactions.append(cause)):
         merge()
+        assert "no account" in traceback_in(StoredFailure.objects.get(consumer=NEW))
         make_due()
         consume()
         assert (states(NEW), len(reactions)) == ([("dead", 1)], 1)
