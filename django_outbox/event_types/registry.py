@@ -21,7 +21,8 @@ from django_outbox.event_types.adapters import (
     refuse_annotations_beside_schema,
     schema_of,
 )
-from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
+from django_outbox.event_types.model_schemas import compile_for_model
+from django_outbox.event_types.schemas import CompiledSchema, Schema
 from django_outbox.event_types.sealed_member import BodyEncoder
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.exceptions import InvalidReceivedPayload, OutboxError, UnknownSchemaVersion
@@ -220,14 +221,16 @@ def _make(topic: str, version: int, definition: type[Any]) -> EventType:
     if problem := form_problem(topic):
         raise ValueError(f"the topic {problem}")
     schema = schema_of(definition)
-    formats, sealed_secret = FORMATS_OF_MODELS, _SEALED_SECRET
+    compiled: Callable[[Schema], CompiledSchema]
     if has_schema(definition):
-        formats, sealed_secret = {}, SEALED_MEMBER
-    clear = CompiledSchema(schema, formats)
+        compiled, sealed_secret = CompiledSchema, SEALED_MEMBER
+    else:
+        compiled, sealed_secret = compile_for_model, _SEALED_SECRET
+    clear = compiled(schema)
     fields = SensitiveFields(schema)
     if has_schema(definition):
         refuse_annotations_beside_schema(definition, fields)
-    wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
+    wire = compiled(fields.wire_schema(SEALED_MEMBER, sealed_secret))
     return EventType(
         topic, version, definition, schema, fields, clear, wire, aliases_of(definition)
     )

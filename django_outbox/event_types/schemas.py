@@ -9,10 +9,8 @@ segment that the schema does not name is therefore shown as ``*``.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import date
 from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -53,31 +51,6 @@ class Violation:
 
 #: The violation for a payload that contains an unpaired surrogate or is nested too deeply.
 _UNREADABLE = Violation("", "Unicode or depth")
-
-
-_TIME = re.compile(
-    r"([01]\d|2[0-3]):[0-5]\d:([0-5]\d|60)(\.\d+)?([Zz]|[+-]([01]\d|2[0-3]):[0-5]\d)?", re.ASCII
-)
-_DURATION = re.compile(
-    r"[+-]?P(?=\d|T)(\d+W|(\d+Y)?(\d+M)?(\d+D)?(T(?=\d)(\d+H)?(\d+M)?(\d+(\.\d+)?S)?)?)", re.ASCII
-)
-
-
-def _is_date_time(text: str) -> bool:
-    try:
-        date.fromisoformat(text[:10])
-    except ValueError:
-        return False
-    return text[10:11] in ("T", "t") and _TIME.fullmatch(text, 11) is not None
-
-
-#: Format checks that accept what pydantic and msgspec write. In addition to RFC 3339, they allow
-#: times without an offset, and durations with a sign or a fraction.
-FORMATS_OF_MODELS: Mapping[str, Callable[[str], bool]] = {
-    "date-time": _is_date_time,
-    "time": lambda text: _TIME.fullmatch(text) is not None,
-    "duration": lambda text: _DURATION.fullmatch(text) is not None,
-}
 
 
 class CompiledSchema:

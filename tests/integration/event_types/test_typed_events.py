@@ -20,6 +20,7 @@ from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type, typed_message, upcasts
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
+    InvalidPayload,
     InvalidReceivedPayload,
     InvalidSchemaVersion,
     InvalidTopic,
@@ -281,3 +282,22 @@ def test_the_test_assertions_accept_event_classes_and_instances(versions):
     for named in (second, event):
         with pytest.raises(AssertionError):
             outbox.assert_nothing_enqueued(named)
+
+
+def test_an_instance_that_its_class_accepts_is_enqueued_and_handled():
+    @event_type(TOPIC)
+    class Registered(pydantic.BaseModel):
+        email: str = pydantic.Field(json_schema_extra={"format": "email"})
+        url: pydantic.HttpUrl
+        name: str = pydantic.Field(pattern=r"^\w[\w .-]+$", json_schema_extra=PERSONAL)
+
+    url = "https://shop.example/list?filter[size]=m|l&q=100%"
+    event = Registered(email="jörg@müller.example", url=url, name="Özil Müller")
+    with transaction.atomic():
+        enqueue(event)
+        for wrong in ({"email": "nobody"}, {"url": "shop"}, {"name": "a!"}):
+            with pytest.raises(InvalidPayload):
+                enqueue(TOPIC, event.model_dump(mode="json") | wrong)
+    calls = listening(Registered)
+    Outbox().drain()
+    assert [each.event for each in calls] == [event]
