@@ -5,7 +5,7 @@ Their classes may mark values that the event type does not.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
@@ -53,6 +53,9 @@ def _written_parts(value: Any, tree: Any) -> list[tuple[Any, Any]]:
     if is_model(value):
         aliases = {name: it.serialization_alias for name, it in type(value).model_fields.items()}
         written = vars(value) | (value.model_extra or {})
+        for name, computed in type(value).model_computed_fields.items():
+            aliases[name] = computed.alias
+            written[name] = getattr(value, name)
         value = {aliases.get(name) or name: below for name, below in written.items()}
     elif _is_struct(value):
         parts = [getattr(value, name) for name in value.__struct_fields__]
@@ -63,12 +66,8 @@ def _written_parts(value: Any, tree: Any) -> list[tuple[Any, Any]]:
             value = dict(zip(value.__struct_encode_fields__, parts, strict=True))
     elif is_dataclass(value):
         value = {each.name: getattr(value, each.name, None) for each in fields(value)}
-    if isinstance(value, dict) and isinstance(tree, dict):
+    if isinstance(value, Mapping) and isinstance(tree, dict):
         return [(str(key), below) for key, below in value.items() if str(key) in tree]
-    if (
-        isinstance(value, list | tuple | set | frozenset)
-        and isinstance(tree, list)
-        and len(value) == len(tree)
-    ):
+    if isinstance(value, Collection) and isinstance(tree, list) and len(value) == len(tree):
         return list(enumerate(value))
     return []

@@ -1,6 +1,7 @@
 """A misspelt field or topic does not get a personal value past the encryption."""
 
 import json
+from collections import deque
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, TypedDict
 from uuid import uuid4
@@ -278,6 +279,8 @@ def test_the_event_types_own_model_may_add_fields_but_no_marked_values(register)
         )
     nested = Serialised(anything={"guests": [Camel(passportNo=SECRET)]})
     assert "Camel marks /passportNo" in refusal(InvalidPayload, nested)
+    for holder in (frozendict(guest=Camel(passportNo=SECRET)), deque([Camel(passportNo=SECRET)])):
+        assert "Camel marks" in refusal(InvalidPayload, Serialised(anything=holder))
     assert SECRET not in stored(Serialised(passport=SECRET))
 
 
