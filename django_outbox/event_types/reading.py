@@ -37,12 +37,13 @@ from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
 from django_outbox.messages.cloudevents import is_envelope
-from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
+from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DOCUMENT_PREFIXES
 
 #: Errors that a retry cannot fix. A missing or disabled key is not among them, because the key can
 #: be added or enabled later.
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
-_TASK_PREFIXES = (f"{DJANGO_TASKS}.", *CALL_PREFIXES)
+#: The topics of tasks and mail, whose own code decrypts them.
+_READ_LATER = (f"{DJANGO_TASKS}.", *CALL_PREFIXES, *DOCUMENT_PREFIXES)
 #: A dummy value that has the form of an encrypted field.
 _ANY_ENCRYPTED = wrap("x.x.x.x.x")
 #: Functions that decrypt messages which have no event type, such as incoming webhooks. The key is
@@ -159,9 +160,8 @@ def _read_undescribed(message: Message) -> Message:
 
     topic, event_id = message.topic, message.canonical_event_id
     if not topic_keys(topic):
-        # An event from a broker may be that of another service with the same SOURCE.
-        is_ours = message.is_own or topic.startswith(_TASK_PREFIXES)
-        return message if is_ours and not _other_source(message) else _with_placeholders(message)
+        is_read_later = topic.startswith(_READ_LATER) and not _other_source(message)
+        return message if is_read_later else _with_placeholders(message)
     from django_outbox.event_types.sealing import (
         decrypt_fields,
         find_encrypted_fields,
@@ -179,7 +179,7 @@ def _read_undescribed(message: Message) -> Message:
 
 
 def _with_placeholders(message: Message) -> Message:
-    """Return another service's message, so that a handler cannot mistake ciphertext for a value.
+    """Return the message with placeholders, so that a handler cannot mistake ciphertext for a value.
 
     A field is still encrypted if its key is missing, or if this service's event type does not mark it.
     """
@@ -197,7 +197,7 @@ def _with_placeholders(message: Message) -> Message:
 
 
 class PartlySealedMessage(Message):
-    """A message from another service with fields that this service has not decrypted."""
+    """A message with fields that this service has not decrypted."""
 
     @cached_property
     def payload(self) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from django_outbox.conf import outbox_settings
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
 from django_outbox.encryption.wrapper import WRAPPER, Placeholder, is_wrapper, wrap
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
@@ -72,7 +73,16 @@ class SealedMember(Placeholder):
         """Raise ``UnknownKey``, which says how to get the missing key."""
         from django_outbox.encryption.conf import place_of_topic_keys, topic_keys
         from django_outbox.encryption.jwe import member_subject_key, needs_other_bytes
+        from django_outbox.event_types.registry import latest_version
 
+        if self.source in ("/", outbox_settings().source) and not latest_version(self.topic):
+            raise UnknownKey(
+                f"has encrypted a field of {self.topic}, which has no event type here. If this project"
+                " sent the event, register its event type again. Otherwise ask the sender to run"
+                f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME, and"
+                f" add the output to {place_of_topic_keys(self.topic)}.",
+                kid=self.kid,
+            )
         if member_subject_key(self[WRAPPER]) is not None:
             raise UnknownKey(
                 f"is the key of a person in {self.source!r}, and cannot be exported. Ask that"

@@ -141,6 +141,17 @@ def test_an_unregistered_schema_version_is_refused_and_not_stored_in_plaintext(d
     assert not OutboxMessage.objects.exists()
 
 
+def test_without_its_event_type_an_own_field_is_not_taken_for_a_value(database):
+    enqueued()
+    forget_event_type(TOPIC, 1)
+    seen = []
+    consumer(TOPIC, name="reader")(lambda message: seen.append(message.payload["customer"]))
+    Outbox().drain()
+    assert seen[0]["country"] == "TR"
+    with pytest.raises(UnknownKey, match="register its event type again"):
+        str(seen[0]["name"])
+
+
 def test_an_unregistered_topic_is_refused_if_event_types_are_required(database, outbox_settings):
     outbox_settings(REQUIRE_EVENT_TYPES=True)
     enqueued()
