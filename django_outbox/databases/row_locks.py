@@ -37,13 +37,15 @@ def row_of(instance: Model, alias: str) -> AggregateRow | None:
     state = instance._state
     if state.db != alias and router.db_for_write(instance.__class__, instance=instance) != alias:
         return None
-    return AggregateRow(_table_of(instance.__class__), instance.pk, not state.adding)
+    return AggregateRow(table_of(instance.__class__), instance.pk, not state.adding)
 
 
 @cache
-def _table_of(model: type[Model]) -> Table:
-    # With multi-table inheritance, save() writes the topmost parent first. Locking another of the
-    # tables would deadlock with it.
+def table_of(model: type[Model]) -> Table:
+    """Return the table that has the aggregate's row, which is the topmost one with multi-table inheritance.
+
+    ``save()`` writes that first, so locking another of the tables would deadlock with it.
+    """
     field: Any = model._meta.pk
     while field.remote_field is not None and field.remote_field.parent_link:
         field = field.target_field

@@ -11,6 +11,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -18,11 +19,13 @@ from typing import Any
 from uuid import UUID
 
 from django.conf import settings
-from django.db.models import Model
+from django.core.exceptions import ValidationError
+from django.db.models import IntegerField, Model, UUIDField
 from django.utils import timezone
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
+from django_outbox.databases.row_locks import table_of
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import field_values, unprotected_field
 from django_outbox.event_types.nested_models import is_model, is_secret, nested_instances
@@ -239,9 +242,14 @@ def _of_instance(topic: str, instance: Model) -> tuple[str, Any]:
         raise InvalidIdentifier(
             topic, "aggregate", "has no primary key yet: save it before you enqueue its event."
         )
-    # An instance of a proxy model is the same aggregate as the instance of its concrete model.
-    concrete = instance._meta.concrete_model or type(instance)
-    return concrete._meta.label_lower, instance.pk
+    # One row is one aggregate, whether it is loaded as a proxy, a parent or a child, and however its
+    # key was spelt.
+    field = table_of(instance.__class__).field
+    pk = instance.pk
+    if isinstance(pk, str) and isinstance(field, UUIDField | IntegerField):
+        with suppress(ValidationError):
+            pk = field.to_python(pk)
+    return field.model._meta.label_lower, pk
 
 
 def _is_object_id(value: object) -> bool:

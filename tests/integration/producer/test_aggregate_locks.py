@@ -245,6 +245,15 @@ def test_any_instance_locks_the_row_that_save_writes_first():
                 assert is_locked(Order, pk)
 
 
+@pytest.mark.usefixtures("orders")
+def test_every_instance_of_one_row_is_the_same_aggregate():
+    pk = uuid4()
+    created = RushOrder.objects.create(id=pk.hex.upper())
+    with transaction.atomic():
+        rows = [one(each) for each in (created, Order.objects.get(), ProxyOrder.objects.get())]
+    assert {(row.aggregate_type, row.aggregate_id) for row in rows} == {("locks.order", str(pk))}
+
+
 @on_postgresql_and_mysql
 def test_an_aggregate_without_a_row_or_a_table_is_accepted():
     deleted = Invoice.objects.create()
