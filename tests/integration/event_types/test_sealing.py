@@ -13,6 +13,8 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_outbox import Message, enqueue
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts
@@ -26,6 +28,7 @@ from django_outbox.exceptions import (
     UnknownTopic,
 )
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from django_outbox.testing import Outbox
 from tests.integration.event_types.receiving import handled, stored_text, travelled
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
@@ -145,8 +148,9 @@ def test_without_its_event_type_an_own_field_is_not_taken_for_a_value(database):
     enqueued()
     forget_event_type(TOPIC, 1)
     seen = []
-    consumer(TOPIC, name="reader")(lambda message: seen.append(message.payload["customer"]))
-    Outbox().drain()
+    with isolated_registry():
+        consumer(TOPIC, name="reader")(lambda message: seen.append(message.payload["customer"]))
+        Outbox().drain()
     assert seen[0]["country"] == "TR"
     with pytest.raises(UnknownKey, match="register its event type again"):
         str(seen[0]["name"])
