@@ -72,8 +72,6 @@ class Message:
     is_received: bool = field(default=False, repr=False, compare=False)
     """Whether the durable inbox has stored the event. It is then another service's, whatever its
     ``source`` is."""
-    is_own: bool = field(default=False, repr=False, compare=False)
-    """Whether a consumer has got the event from this project's outbox, and not from a broker."""
 
     @cached_property
     def payload(self) -> Any:
@@ -99,7 +97,7 @@ class Message:
         event_id = str(self.id)
         is_random = self.id.version in _RANDOM_VERSIONS
         identity = self.id if is_random else event_identity(self.source, event_id)
-        return self._copy(id=identity, event_id=event_id, is_own=True)
+        return self._copy(id=identity, event_id=event_id)
 
     def _copy(self, **changes: object) -> Message:
         # This runs for every message, and dataclasses.replace() is several times slower.

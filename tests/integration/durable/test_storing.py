@@ -117,7 +117,7 @@ def test_a_call_that_cannot_be_durable_is_stored_until_the_broker_has_it(durable
 
 
 def test_the_call_of_a_consumer_task_commits_or_rolls_back_too(durable):
-    ledger = durable.app.task(name="shop.ledger", base=ConsumerTask, shared=False)(lambda it: None)
+    ledger = durable.app.task(name="shop.ledger", base=ConsumerTask, shared=False)(book)
     with transaction.atomic():
         ledger.delay({"rolled": "back"})
         transaction.set_rollback(True)
