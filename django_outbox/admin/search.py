@@ -29,6 +29,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tables import has_table
+from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, Delivery, OutboxMessageQuerySet, StoredDeadLetter
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.outcomes import dead_letters, has_outcomes
@@ -383,5 +384,15 @@ def _by_person(
         # The error is safe to show: it names the keyring and the key, but not the searched value.
         _tell_once(admin, request, str(error), messages.ERROR)
         return None
+    if _receives_indexed_topics(among):
+        told = _("Received events are not found by a personal value. Search in their sender.")
+        _tell_once(admin, request, told, messages.WARNING)
     selection = Selection(index_tags=tuple(tags))
     return selection if tags and selection.messages(among).exists() else None
+
+
+def _receives_indexed_topics(among: OutboxMessageQuerySet) -> bool:
+    """Return whether recent events with ``index_by`` were received. They are stored without a tag."""
+    topics = {each.topic for each in all_event_types() if each.index_by}
+    last = among.order_by("-pk").values_list("pk", flat=True).first() or 0
+    return among.filter(pk__gt=last - RECENT, kind=Kind.RECEIVED, topic__in=topics).exists()

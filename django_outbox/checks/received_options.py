@@ -16,6 +16,7 @@ from django_outbox.conf import local_publishers, outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.event_types.schemas import member_at
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import Kind, Ordering, Route
 from django_outbox.models import OutboxMessage
@@ -27,6 +28,7 @@ _LATEST_ROWS: Final = 10_000
 class _Event(NamedTuple):
     """What the check needs to know about a received event."""
 
+    pk: int
     has_aggregate: bool
     has_sequence: bool
 
@@ -53,29 +55,42 @@ def check_received_topics(
             yield from _route_options(topic, route)
     for declared in all_event_types():
         topic = declared.topic
-        if declared.index_by and topic in topics:
-            yield not_indexed(topic)
         # Only the newest event counts, so that the error ends when the sender is fixed.
         event = newest.get((topic, declared.version))
-        if event and declared.aggregate_id and not event.has_aggregate:
+        if event is None:
+            continue
+        if not event.has_aggregate and _has_value(alias, event, declared.aggregate_id):
             yield attribute_missing(topic, "aggregate_id", "subject", "Such events are not ordered")
-        if event and declared.sequence and not event.has_sequence:
+        if not event.has_sequence and _has_value(alias, event, declared.sequence):
             yield attribute_missing(
                 topic, "sequence", "sequence", "drop_stale cannot compare such events"
             )
 
 
+def _has_value(alias: str, event: _Event, pointer: str) -> bool:
+    """Return whether the event's payload has this field. Without it, the sender rightly omits the attribute."""
+    __traceback_hide__ = True
+    if not pointer:
+        return False
+    with suppress(DatabaseError), temporary_connection(alias):
+        rows = OutboxMessage.objects.using(alias).filter(pk=event.pk)
+        return member_at(rows.values_list("payload", flat=True).first(), pointer) is not None
+    return False
+
+
 def _latest_events(alias: str) -> tuple[dict[tuple[str, int], _Event], set[str]]:
     """Return the newest received event of each topic and version, and the topics of the own events."""
     latest = OutboxMessage.objects.using(alias).order_by("-id")
-    rows = latest.values_list("kind", "topic", "schema_version", "aggregate_id", "sequence")
+    rows = latest.values_list("pk", "kind", "topic", "schema_version", "aggregate_id", "sequence")
     newest: dict[tuple[str, int], _Event] = {}
     own_topics = set()
     # The checks also run before migrate. Other checks report a database that cannot be read.
     with suppress(DatabaseError), temporary_connection(alias):
-        for kind, topic, version, aggregate_id, sequence in rows[:_LATEST_ROWS]:
+        for pk, kind, topic, version, aggregate_id, sequence in rows[:_LATEST_ROWS]:
             if kind == Kind.RECEIVED:
-                event = _Event(has_aggregate=aggregate_id != "", has_sequence=sequence is not None)
+                event = _Event(
+                    pk, has_aggregate=aggregate_id != "", has_sequence=sequence is not None
+                )
                 newest.setdefault((topic, version), event)
             else:
                 own_topics.add(topic)
@@ -122,16 +137,6 @@ def not_published(topic: str, pattern: str, option: str) -> Error:
         hint="To pass them on, let a consumer enqueue an event of its own. If the route is only for"
         " this project's own events, silence this check.",
         id="django_outbox.E372",
-    )
-
-
-def not_indexed(topic: str) -> Error:
-    return Error(
-        f"The event type of {topic!r} has index_by, but received events are stored without being"
-        " decrypted, so a search for a person's messages misses them.",
-        hint="Search in the sender, or by the aggregate. Remove index_by, or silence this check if"
-        " this project also enqueues the topic.",
-        id="django_outbox.E367",
     )
 
 

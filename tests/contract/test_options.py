@@ -39,6 +39,7 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
+from tests.integration.admin.conftest import LIST
 from tests.integration.erasure.conftest import clinic, clinic_app, patient, rings, subject
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database, on_postgresql
@@ -86,7 +87,7 @@ def covers(*options):
 
 
 def reports(*options):
-    """Note that this test shows a system check that names these options."""
+    """Note that this test shows a system check or a notice that these options do not apply."""
     reported.update(options)
     return lambda test: test
 
@@ -502,21 +503,14 @@ def test_an_erasure_reaches_a_waiting_event(origin, shop, declare, clinic, setti
 
 
 @reports("event_type index_by", "event_type index_normalisers")
-def test_a_check_says_that_received_events_are_not_indexed(origin):
+def test_the_search_says_that_received_events_are_not_indexed(origin, admin_client):
     describe(index_by="/uid", index_normalisers=["digits"])
     function(book)
     origin.send(TOPIC, {"uid": "7"})
     is_indexed = OutboxMessage.objects.get().index_tag != ""
     assert is_indexed != origin.is_received
-    assert ["index_by" in it for it in messages_of("django_outbox.E367")] == [
-        True
-    ] * origin.is_received
-
-
-def test_an_imported_key_shows_that_a_topic_is_received_before_its_first_event(settings):
-    describe(index_by="/uid")
-    import_key(settings)
-    assert messages_of("django_outbox.E367")
+    page = admin_client.post(f"{LIST}search/", {"text": "7"}, follow=True)
+    assert ("Search in their sender" in page.text) == origin.is_received
 
 
 @reports("event_type aggregate_id", "event_type sequence")
@@ -530,6 +524,8 @@ def test_a_check_names_the_attribute_that_received_events_lack(option):
     [warning] = messages_of("django_outbox.E368")
     assert f"has {option}," in warning
     send(Received(), 3, aggregate="3", sequence=3)
+    assert not messages_of("django_outbox.E368")
+    send(Received(), None)  # The sender's enqueue() accepts this without the attribute.
     assert not messages_of("django_outbox.E368")
 
 
