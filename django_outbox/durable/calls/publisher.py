@@ -65,8 +65,8 @@ class CallPublisher(TaskPublisher):
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         timeout = seconds(options.get("CONFIRM_TIMEOUT", DEFAULT_CONFIRM_TIMEOUT))
         super().__init__(alias, CeleryOptions({}, app=options["APP"], confirm_timeout=timeout))
-        self._declared: set[str] = set()
-        """The queue definitions (``StoredCall.declare``) that RabbitMQ has already accepted or
+        self._declared: set[tuple[str | None, str]] = set()
+        """The queues' names and definitions that RabbitMQ has already accepted or
         refused, and that need not be declared again.
         """
         self._redeclared: set[UUID] = set()
@@ -114,8 +114,8 @@ class CallPublisher(TaskPublisher):
         """Return the task message to send for an outbox row, or a ``Receipt`` if it cannot be sent.
 
         It cannot be sent if the task has expired or cannot be decrypted. On RabbitMQ, it also
-        cannot be sent yet if the task call defines its own queue, and that queue has not been
-        declared.
+        cannot be sent yet if the task call defines its own queue or names an exchange, and its queue
+        has not been declared.
         """
         try:
             call = stored_call(message)
@@ -134,12 +134,14 @@ class CallPublisher(TaskPublisher):
             if properties.get("expiration") is not None:
                 properties["expiration"] = str(int(left * 1000))
         properties["message_id"] = str(message.id)
-        if self._kombu is None and call.declare and call.declare not in self._declared:
+        # An exchange does not return a message that another of its queues has taken.
+        is_declared_first = self._kombu is None and (call.declare or (call.queue and call.exchange))
+        if is_declared_first and (call.queue, call.declare) not in self._declared:
             self._entities(call)  # An unreadable definition must fail this call only.
             # publish() replaces this receipt once RabbitMQ has answered the declaration.
             reason = "the broker did not answer when the call's queue was declared"
             return Receipt(message.id, Outcome.BROKER_DOWN, reason, cause=_UNDECLARED)
-        # On RabbitMQ, a queue from the app's settings is only declared after a message was returned.
+        # On RabbitMQ, any other queue is only declared after a message was returned.
         address = _address(call, () if self._kombu is None else self._entities(call))
         headers = call.headers
         if message.is_ordered:
@@ -184,7 +186,7 @@ class CallPublisher(TaskPublisher):
                     for entity in self._entities(call):
                         _declare_entity(self._app, entity)
                     done.add((call.queue, call.declare))
-                    self._declared.add(call.declare)
+                    self._declared.add((call.queue, call.declare))
                 answered.append(message.id)
 
 

@@ -375,10 +375,14 @@ def test_a_round_does_not_wait_for_ever_for_a_queue_to_be_made(
     assert call.unroutable_since is not None
 
 
+@pytest.mark.parametrize("has_other_queue", [False, True])
 def test_a_queue_behind_a_fanout_exchange_is_made_too(
-    rabbitmq: Broker, app_on: Callable[..., Any]
+    rabbitmq: Broker, app_on: Callable[..., Any], has_other_queue: bool
 ) -> None:
     name, exchange = f"calls.{uuid4().hex[:8]}", rabbitmq.exchange("fanout")
+    if has_other_queue:
+        rabbitmq.channel.queue_declare(f"{name}.audit", durable=True)
+        rabbitmq.channel.queue_bind(f"{name}.audit", exchange)
     app = app_on(rabbitmq.url, name, task_queues=[Queue(name, Exchange(exchange, "fanout"))])
     with transaction.atomic():
         app.tasks["calls.add"].delay(1, 2)
