@@ -41,7 +41,7 @@ from django_outbox.durable.calls.bypass import Bypass, explain, is_excluded
 from django_outbox.durable.calls.keys import KEY_OPTION
 from django_outbox.durable.calls.origin import note_origin
 from django_outbox.durable.calls.other_broker import wait_for_commit
-from django_outbox.durable.calls.snapshots import snapshot
+from django_outbox.durable.calls.snapshots import require_broker, snapshot
 from django_outbox.durable.calls.storing import Captured, call_for_broker, capture, details_of
 from django_outbox.durable.calls.task_classes import is_for_outbox, takes_a_lock
 from django_outbox.durable.calls.writing import has_transaction
@@ -125,6 +125,8 @@ class HandlerCalls:
                 step = partial(self._store, app, call)
             else:
                 kept = snapshot(app, message, options)
+                if not is_for_outbox(app, name):
+                    require_broker(producer.connection)
                 later = partial(_send_again, app, chosen.get(), name, kept, options)
                 step = partial(wait_for_commit, message, later, self._database)
             return None if self._add(app, step) else as_usual()

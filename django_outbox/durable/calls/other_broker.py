@@ -17,7 +17,7 @@ from django_outbox.durable import refusals
 from django_outbox.durable.calls.bypass import Bypass, explain, is_excluded, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION
 from django_outbox.durable.calls.origin import note_origin
-from django_outbox.durable.calls.snapshots import snapshot
+from django_outbox.durable.calls.snapshots import require_broker, snapshot
 from django_outbox.durable.calls.storing import details_of
 from django_outbox.durable.calls.task_classes import is_for_outbox
 from django_outbox.durable.calls.writing import has_transaction
@@ -84,8 +84,13 @@ def send_to_other_broker(
         note_origin(name, message.headers, is_stored=False)
         report_bypass(name, Bypass.OTHER_BROKER)
     kept = snapshot(app, message, options)
-    later = partial(_send_on_copy, app, send, producer.connection, name, kept, options)
-    wait = partial(wait_for_commit, message, later)
+    connection = producer.connection
+    later = partial(_send_on_copy, app, send, connection, name, kept, options)
+
+    def wait(database: Database) -> None:
+        require_broker(connection)
+        wait_for_commit(message, later, database)
+
     if (handler := running_handler.get()) and handler.tie(app, name, message, wait):
         return None
     if is_covered and not is_resending():

@@ -11,7 +11,7 @@ from celery import Celery, chain, chord, group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import Retry
 from django.db import transaction
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 
 from django_outbox import conf, using_outbox
 from django_outbox.consumers import Consumer, consumer, process_once
@@ -19,7 +19,7 @@ from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.durable.calls import after_commit
 from django_outbox.durable.calls.publisher import CallPublisher
 from django_outbox.exceptions import CallNotCommitted, CallNotStored, RejectMessage
-from django_outbox.models import OutboxMessage
+from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.relay.creating import create_relay
 from django_outbox.signals import message_enqueued
@@ -29,6 +29,7 @@ from tests.support.celery_shop import shop
 from tests.support.databases import needs_postgresql, on_every_database, on_mongodb
 from tests.support.deliveries import send, states
 from tests.support.messages import received
+from tests.support.ports import free_port
 from tests.support.tables import empty_tables
 from tests.support.tenants import HOOK, OWN_TABLES, active, tenant
 
@@ -242,6 +243,15 @@ def test_a_call_that_waits_in_memory_has_the_arguments_of_its_moment(mail, sent)
     assert sent() == [[[1]], [[2]]]
     with pytest.raises(EncodeError):
         handle(lambda: other.send_task(mail.name, [object()], queue=mail.name))
+
+
+def test_an_attempt_fails_if_the_broker_of_a_call_that_waits_in_memory_is_down(mail):
+    down = Celery(broker=f"redis://127.0.0.1:{free_port()}", set_as_current=False, fixups=[])
+    with pytest.raises(OperationalError):
+        handle(lambda: down.send_task(mail.name))
+    with pytest.raises(OperationalError), down.connection_for_write() as connection:
+        handle(lambda: mail.apply_async(connection=connection))
+    assert not ProcessedMessage.objects.exists()
 
 
 @pytest.mark.filterwarnings("ignore:.*PROTOCOL_TLS")
