@@ -17,7 +17,7 @@ from django_outbox.durable import refusals
 from django_outbox.durable.calls.bypass import Bypass, explain, is_excluded, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION
 from django_outbox.durable.calls.origin import note_origin
-from django_outbox.durable.calls.snapshots import require_broker, snapshot
+from django_outbox.durable.calls.snapshots import copy_of, require_broker, snapshot
 from django_outbox.durable.calls.storing import details_of
 from django_outbox.durable.calls.task_classes import is_for_outbox
 from django_outbox.durable.calls.writing import has_transaction
@@ -132,5 +132,5 @@ def _send_on_copy(
 ) -> None:
     """Send on a connection of its own, because the caller's is closed or back in its pool by now."""
     __traceback_hide__ = True
-    with connection.clone() as copy:
+    with copy_of(connection) as copy:
         send(app.amqp.Producer(copy, auto_declare=False), name, message, **options)

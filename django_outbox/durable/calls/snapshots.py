@@ -10,7 +10,7 @@ from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
-from kombu import serialization
+from kombu import Connection, serialization
 
 
 def snapshot(app: Any, message: Any, options: Mapping[str, Any]) -> Any:
@@ -28,5 +28,10 @@ def snapshot(app: Any, message: Any, options: Mapping[str, Any]) -> Any:
 def require_broker(connection: Any) -> None:
     """Raise kombu's ``OperationalError`` if the broker is down. A pooled connection may not know that yet."""
     __traceback_hide__ = True
-    with connection.clone() as fresh:
+    with copy_of(connection) as fresh:
         fresh.ensure_connection(max_retries=1, interval_start=0)
+
+
+def copy_of(connection: Any) -> Any:
+    """Return a new connection to the same broker. ``clone()`` fails for a connection from a pool."""
+    return Connection(**connection.info())

@@ -223,9 +223,11 @@ def test_a_call_for_another_broker_waits_for_the_commit(shop, mail, sent):
         other.send_task(mail.name, [1], queue=mail.name)
         with other.connection_for_write() as connection:
             mail.apply_async([2], connection=connection)
+        with other.producer_or_acquire() as producer:
+            mail.apply_async([3], producer=producer)
 
     fail_and_handle(call)
-    assert sent() == [[1], [2]]
+    assert sent() == [[1], [2], [3]]
     assert not calls().exists()
 
 
