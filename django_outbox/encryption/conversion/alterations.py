@@ -115,9 +115,9 @@ def hidden_exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
 
 
 def misreading(model: Any, old: Any, new: Any) -> str | None:
-    """Return why processes with the plain field ``old`` cannot share the column with ``new``, or None.
+    """Return a warning if processes with the plain field ``old`` would misread ``new``, or else None.
 
-    Only ``WRITE_PLAINTEXT`` says that such processes go on running.
+    Nothing shows whether such processes run, because a stopped site may use ``WRITE_PLAINTEXT`` too.
     """
     if capacity(old) or not isinstance(new, EncryptedField) or settings_problems():
         return None
@@ -126,9 +126,7 @@ def misreading(model: Any, old: Any, new: Any) -> str | None:
         return None
     return (
         f"The column of {_name(model, old)} becomes text, which processes with the"
-        f' {type(old).__name__} would misread. Stop them for migrate, and list "{context}" in'
-        " ALLOW_PLAINTEXT instead of WRITE_PLAINTEXT. If they must keep running, see"
-        f" {_GUIDE}#use-a-second-column."
+        f" {type(old).__name__} misread. If any of them still runs, stop it now."
     )
 
 

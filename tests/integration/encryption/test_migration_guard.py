@@ -77,19 +77,15 @@ def test_a_column_is_encrypted_if_its_way_to_compare_is_clear(normaliser):
 
 
 @pytest.mark.parametrize("earlier", [[], [migrations.RunPython(lambda *args: None)]])
-def test_a_column_that_is_not_text_is_not_converted_beside_old_code(rings, earlier):
+def test_a_stopped_site_may_write_plaintext_into_a_column_that_was_not_text(rings, earlier):
     steps = create(models.BooleanField()), earlier, alter(EncryptedBooleanField())
     rings(WRITE_PLAINTEXT=[CONTEXT])
     with history(*steps):
-        assert "step3... OK" in migrate(3)  # A new database has no old code.
+        assert "Warning" not in migrate(3)  # A new database has no old code.
     with history(*steps):
         migrate(1)
         cards(1).create(value=False)
-        with pytest.raises(AlterationRefused, match="ALLOW_PLAINTEXT"):
-            migrate(3)
-        assert cards(1).get().value is False
-        rings(ALLOW_PLAINTEXT=[CONTEXT])
-        migrate(3)
+        assert "BooleanField misread" in migrate(3)
         assert cards(3).get().value is False
 
 
