@@ -294,11 +294,13 @@ _SHA256 = SHA256()
 class SubjectSecret:
     """The decrypted key that protects one person's data, and its id."""
 
-    __slots__ = ("_hmac", "header", "key_id", "secret")
+    __slots__ = ("_hmac", "erased_at", "header", "key_id", "secret")
 
     def __init__(self, key_id: str, secret: bytes) -> None:
         self.key_id = key_id
         self.secret = secret
+        #: In a key for writing, the Unix time of the person's last erasure, if they have come back.
+        self.erased_at: float | None = None
         #: The start of each token that this key encrypts.
         self.header = f"{SUBJECT_PREFIX}{key_id}."
         self._hmac: HMAC | None = None

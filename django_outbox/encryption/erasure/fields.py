@@ -21,7 +21,7 @@ from django_outbox.encryption import compat, crypto, erased
 from django_outbox.encryption.compat import BULK_CREATE_OPTIONS
 from django_outbox.encryption.conf import keyring, writes_plaintext
 from django_outbox.encryption.crypto import SubjectSecret
-from django_outbox.encryption.erasure import ids, owners, reading
+from django_outbox.encryption.erasure import ids, outdated, owners, reading
 from django_outbox.encryption.erasure import keys as subject_keys
 from django_outbox.encryption.erasure.restored_keys import migrate, refuse_restored
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
@@ -155,8 +155,8 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
 
     If that id was cleared, use the person whose key encrypts the stored value. Without a person,
     raise ``InvalidSubject``, unless the value is empty, the field's default or unchanged. Raise
-    ``SubjectErased`` if the person is erased, unless the value is empty or is for a history
-    table.
+    ``SubjectErased`` if the person is erased, or has been since the value was loaded, unless the
+    value is empty or is for a history table.
     """
     __traceback_hide__ = True
     owner = owner or _raw_owner(field, value)
@@ -204,6 +204,10 @@ def text_to_store(field: Any, value: Any, owner: Model | None, connection: Any) 
         if is_empty(value) or field.original_context is not None:
             return crypto.ERASED
         raise subject_keys.erased_error(subject, field.seal_context)
+    if owner is not None and outdated.is_outdated(field, owner, key) and not is_empty(value):
+        if field.original_context is not None:
+            return crypto.ERASED
+        raise outdated.outdated_error(field)
     plaintext = field.plaintext_of(value)
     if (text := field.clear_text(plaintext, connection)) is not None:
         return text
@@ -293,6 +297,10 @@ def install() -> None:
         "django.db.migrations.executor",
         lambda found: compat.wrap(found.MigrationExecutor, "migrate", migrate),
     )
+    compat.when_imported(
+        "simple_history.signals",
+        lambda found: found.pre_create_historical_record.connect(outdated.copy_to_history),
+    )
     compat.wrap(Model, "save_base", _save_base)
     compat.wrap(Model, "clean_fields", _clean_fields)
     compat.wrap(QuerySet, "bulk_create", _bulk_create)
@@ -366,7 +374,8 @@ def _clean_fields(original: Any, instance: Model, exclude: Any = None) -> None:
         if isinstance(vars(instance).get(field.attname), Erased)
     }
     try:
-        original(instance, skipped.union(exclude or ()))
+        with outdated.keeping_times(instance):  # Django assigns each value again.
+            original(instance, skipped.union(exclude or ()))
     except ValidationError as error:
         errors = error.update_error_dict(errors)
     for field in subject_fields_of(type(instance)) if exclude else ():

@@ -204,16 +204,23 @@ def secrets_for_writing(
     refuse_database(using)
     tenant = active_tenant()
     persons = {subject.digest(tenant): subject for subject in subjects}
-    found = {digest: _secret_in(row) for digest, row in _read_newest(persons, using).items()}
+    found = _newest_secrets(_read_rows(persons, using))
     if missing := {digest: each for digest, each in persons.items() if digest not in found}:
         refuse_lost(missing.values())
         found |= _create_secrets(missing, using)
     return {persons[digest]: secret for digest, secret in found.items()}
 
 
-def _secret_in(row: SubjectKey) -> SubjectSecret | None:
+def _newest_secrets(rows: list[SubjectKey]) -> dict[str, SubjectSecret | None]:
+    """Decrypt each person's newest key among these rows, which are sorted by generation."""
     __traceback_hide__ = True
-    return secret_of(row) if row.wrapped else None
+    erased_at = {row.digest: row.erased_at.timestamp() for row in rows if row.erased_at}
+    secrets: dict[str, SubjectSecret | None] = {}
+    for digest, row in {row.digest: row for row in rows}.items():
+        secret = secrets[digest] = secret_of(row) if row.wrapped else None
+        if secret is not None:
+            secret.erased_at = erased_at.get(digest)
+    return secrets
 
 
 def _create_secrets(persons: dict[str, Subject], using: str) -> dict[str, SubjectSecret | None]:
@@ -240,8 +247,7 @@ def _create_secrets(persons: dict[str, Subject], using: str) -> dict[str, Subjec
                 }
             )
         if _insert(rows, using) < len(rows):  # Another transaction was first.
-            stored = _read_after_insert(digests, using)
-            secrets |= {digest: _secret_in(row) for digest, row in stored.items()}
+            secrets |= _newest_secrets(_read_after_insert(digests, using))
     return secrets
 
 
@@ -272,15 +278,16 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
     rows = sorted(rows, key=lambda row: row.digest)
     insert_missing(rows, key_rows(using).db)
     stored = _read_after_insert([row.digest for row in rows], using)
-    return {Subject.of(row.subject): row for row in stored.values()}
+    return {Subject.of(row.subject): row for row in stored}
 
 
-def _read_after_insert(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
-    """Return what ``newest_rows()`` does, including the rows that made an INSERT do nothing."""
-    return _read_newest(digests, using, fresh_read_clause(connections[using]))
+def _read_after_insert(digests: Iterable[str], using: str) -> list[SubjectKey]:
+    """Return what ``_read_rows()`` does, including the rows that made an INSERT do nothing."""
+    return _read_rows(digests, using, fresh_read_clause(connections[using]))
 
 
-def _read_newest(digests: Iterable[str], using: str, clause: str = "") -> dict[str, SubjectKey]:
+def _read_rows(digests: Iterable[str], using: str, clause: str = "") -> list[SubjectKey]:
+    """Return all keys of the persons with these digests, oldest first."""
     # A queryset cannot take a shared lock, and would take longer to build than to run.
     table = connections[using].ops.quote_name(SubjectKey._meta.db_table)
     found: list[SubjectKey] = []
@@ -288,7 +295,7 @@ def _read_newest(digests: Iterable[str], using: str, clause: str = "") -> dict[s
         marks = ", ".join(["%s"] * len(part))
         sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) {clause}"
         found += key_rows(using).raw(sql, part)
-    return {row.digest: row for row in sorted(found, key=lambda row: row.generation)}
+    return sorted(found, key=lambda row: row.generation)
 
 
 def database_problem(using: str) -> str | None:

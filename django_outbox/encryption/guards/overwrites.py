@@ -14,7 +14,8 @@ value, and may save what it makes of that: ``f"{row.notes}; called"``, ``(row.vi
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from time import time
+from typing import Any, Final
 
 from django.core.exceptions import ValidationError
 from django.db.models import Model, QuerySet
@@ -34,6 +35,9 @@ from django_outbox.encryption.masking import (
     ValueHidden,
     is_hiding,
 )
+
+#: Begins the attributes of ``instance._state`` that say when a field with a subject got its value.
+SET_AT: Final = "outbox_set_at_"
 
 _UNREADABLE = object()
 _DERIVED = _(
@@ -81,12 +85,15 @@ class EncryptedAttribute(DeferredAttribute):
     so that saving can refuse a value that may have been computed from the placeholder.
 
     The assignment itself does not raise, because views also assign values just to display them.
+
+    It also records when a person's value is assigned, which ``erasure.outdated`` explains.
     """
 
     def __init__(self, field: Any) -> None:
         super().__init__(field)
         # Python cannot cache lookups of a field's attributes, because Django keeps changing the class.
         self._attname = field.attname
+        self._set_at = None if field.subject is None else SET_AT + field.attname
 
     def __get__(self, instance: Model | None, cls: type[Model] | None = None) -> Any:
         if instance is not None and is_hiding():
@@ -110,6 +117,8 @@ class EncryptedAttribute(DeferredAttribute):
             ):
                 data[_marker(field)] = replaced
         data[self._attname] = value
+        if self._set_at and "_state" in data:
+            setattr(data["_state"], self._set_at, time())
 
     def __delete__(self, instance: Model) -> None:
         if self.field.attname not in instance.__dict__:

@@ -129,6 +129,14 @@ def subject(person):
     return f"patient:{person.uid}" if isinstance(person, Patient) else f"nurse:{person.number}"
 
 
+def enter_again(person):
+    """Save the values that the instance has, as if a person who has come back had typed them."""
+    for field in person._meta.concrete_fields:
+        if hasattr(field, "is_encrypted"):
+            setattr(person, field.name, getattr(person, field.name))
+    person.save()
+
+
 def destroy_key(person):
     """Empty the person's key and leave the rows alone, as a copy of them would be."""
     assert SubjectKey.objects.filter(subject=subject(person)).update(wrapped="") == 1

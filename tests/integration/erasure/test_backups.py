@@ -27,6 +27,7 @@ from tests.integration.erasure.columns import under_the_ring
 from tests.integration.erasure.conftest import (
     NURSE_VALUES,
     admit,
+    enter_again,
     nurse,
     patient,
     received,
@@ -147,7 +148,7 @@ def test_loading_the_keys_spares_a_person_who_came_back(tmp_path):
     ada = patient()
     erase(subject(ada))
     begin_anew(subject(ada))
-    ada.save()
+    enter_again(ada)
     run("dumpdata", KEYS, "--output", str(tmp_path / "keys.json"))
     SubjectKey.objects.all().delete()
     run("loaddata", str(tmp_path / "keys.json"))
@@ -186,8 +187,8 @@ def test_the_journal_spares_a_person_who_came_back():
     old = SubjectKey.objects.get()
     erase(subject(ada))
     begin_anew(subject(ada))
-    ada.save()
-    old.save()  # As if only this row had been restored.
+    enter_again(ada)
+    enter_again(old)  # As if only this row had been restored.
     run("outbox_erase", "--again")
     assert (problems(), Patient.objects.get().name) == ([], "Ada")
 

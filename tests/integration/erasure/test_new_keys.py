@@ -17,7 +17,15 @@ from django_outbox.event_types.reading import read_message
 from tests.integration.encryption.conftest import entry, stored
 from tests.integration.erasure.backups import KEYS, backup, problems
 from tests.integration.erasure.columns import names
-from tests.integration.erasure.conftest import admit, patient, received, receiving, run, subject
+from tests.integration.erasure.conftest import (
+    admit,
+    enter_again,
+    patient,
+    received,
+    receiving,
+    run,
+    subject,
+)
 from tests.integration.erasure.models import Patient
 from tests.support.databases import on_every_database
 
@@ -103,7 +111,7 @@ def test_an_erasure_is_repeated_whichever_keys_the_backup_has(
     run("outbox_erase", "--again")
     assert (problems(), living(), stored(ada, "name")) == ([], 0, "ob1.x")
     assert begin_anew(subject(ada))
-    ada.save()
+    enter_again(ada)
     run("outbox_erase", "--again")
     assert names() == ["Ada"]
 

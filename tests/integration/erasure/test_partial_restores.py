@@ -25,7 +25,15 @@ from django_outbox.encryption.models import KeyFingerprint, SubjectKey
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import destroys_keys, entry, stored
 from tests.integration.erasure.backups import backup, problems, rewrap
-from tests.integration.erasure.conftest import SHARED, admit, nurse, patient, run, subject
+from tests.integration.erasure.conftest import (
+    SHARED,
+    admit,
+    enter_again,
+    nurse,
+    patient,
+    run,
+    subject,
+)
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, OwnTables, retire, tenant
@@ -105,7 +113,7 @@ def test_what_is_no_leftover_is_left_alone(settings, repeats):
     Visit.objects.create(patient=bob, notes="secret")
     erase(subject(ada))
     begin_anew(subject(ada))
-    ada.save()
+    enter_again(ada)
     erase(subject(bob))
     Visit.objects.update(notes="")
     with tenant("beta"):

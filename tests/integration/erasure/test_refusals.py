@@ -33,6 +33,7 @@ from tests.integration.erasure.conftest import (
     OWN,
     SHARED,
     admit,
+    enter_again,
     nurse,
     patient,
     received,
@@ -107,7 +108,7 @@ def test_a_person_whose_key_the_backup_lacks_is_refused_too():
     run("outbox_erase", "--again")
     assert isinstance(names.get(pk=ada.pk), Erased)
     assert begin_anew(subject(ada))
-    ada.save()
+    enter_again(ada)
     assert names.get(pk=ada.pk) == "Ada"
 
 
