@@ -26,6 +26,7 @@ from django_outbox.django_tasks.deliveries import (
     first_run,
 )
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import (
@@ -52,7 +53,10 @@ def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
     except ValueError:
         raise framework.no_result(result_id) from None
     with serving_message(message_id):
-        return _find_result(message_id, result_id, framework)
+        try:
+            return _find_result(message_id, result_id, framework)
+        except SubjectErased:
+            raise framework.no_result(result_id) from None
 
 
 def _find_result(message_id: UUID, result_id: str, framework: Framework) -> TaskResult[..., Any]:

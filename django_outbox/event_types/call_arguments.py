@@ -14,7 +14,7 @@ from django_outbox.event_types.registry import latest_version
 from django_outbox.messages import Message, read_json
 
 #: It is stored, so it must not change.
-_FIELD: Final = "$argument"
+ARGUMENT: Final = "$argument"
 
 
 def is_call(topic: str, source: str | None, consumer: str | None) -> bool:
@@ -24,7 +24,9 @@ def is_call(topic: str, source: str | None, consumer: str | None) -> bool:
 
 def is_encrypted_argument(payload: Any) -> bool:
     """Return whether the payload is a result of ``encrypted_argument()``."""
-    return isinstance(payload, dict) and payload.keys() == {_FIELD} and is_wrapper(payload[_FIELD])
+    return (
+        isinstance(payload, dict) and payload.keys() == {ARGUMENT} and is_wrapper(payload[ARGUMENT])
+    )
 
 
 def encrypted_argument(text: str, topic: str, event_id: str, using: str) -> dict[str, Any]:
@@ -36,9 +38,9 @@ def encrypted_argument(text: str, topic: str, event_id: str, using: str) -> dict
 
     verify_for_writing(keyring(), using)
     token = seal_member_as_receiver(
-        text, keyring=keyring(), topic=topic, message_id=event_id, pointer=f"/{_FIELD}"
+        text, keyring=keyring(), topic=topic, message_id=event_id, pointer=f"/{ARGUMENT}"
     )
-    return {_FIELD: wrap(token)}
+    return {ARGUMENT: wrap(token)}
 
 
 def with_decrypted_argument(message: Message) -> Message:
@@ -47,7 +49,7 @@ def with_decrypted_argument(message: Message) -> Message:
     :raises EncryptionError: If the argument cannot be decrypted.
     """
     __traceback_hide__ = True
-    if not message.is_received or f'"{_FIELD}"' not in message.body:
+    if not message.is_received or f'"{ARGUMENT}"' not in message.body:
         return message
     payload = read_json(message.body)
     if not is_encrypted_argument(payload):
@@ -56,10 +58,10 @@ def with_decrypted_argument(message: Message) -> Message:
     from django_outbox.encryption.jwe import open_member
 
     text = open_member(
-        payload[_FIELD][WRAPPER],
+        payload[ARGUMENT][WRAPPER],
         keyring=keyring(),
         topic=message.topic,
         message_id=message.canonical_event_id,
-        pointer=f"/{_FIELD}",
+        pointer=f"/{ARGUMENT}",
     )
     return replace(message, body=text)

@@ -168,11 +168,16 @@ class Columns:
         return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
 
 
-def texts_of(person: Person) -> Iterator[str]:
-    """Yield the person's readable values in text fields, including those of history tables."""
+def texts_of(person: Person, *, only_unique: bool = False) -> Iterator[str]:
+    """Yield the person's readable values in text fields, including those of history tables.
+
+    With ``only_unique``, skip the fields in which another row may have the same value.
+    """
     __traceback_hide__ = True
     for field in _fields_for(person):
         if not isinstance(field, CharField | TextField):
+            continue
+        if only_unique and not (field.blind_index and field.blind_index.unique):
             continue
         values = _of(_values(field, person), _Owner.PERSON, _Owner.ORPHAN)
         for part in in_chunks(each.pk for each in values if each.is_readable()):
