@@ -33,11 +33,17 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.fields import column_text, encrypted_fields
 from django_outbox.encryption.guards.queries import label_of, stored_text
-from django_outbox.encryption.keys.persons import in_chunks, key_rows, rows_by_id, secret_of
+from django_outbox.encryption.keys.persons import (
+    active_tenant,
+    in_chunks,
+    key_rows,
+    rows_by_id,
+    secret_of,
+)
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
-from django_outbox.encryption.scanning.locations import has_hidden_rows
+from django_outbox.encryption.scanning.locations import has_hidden_rows, in_tenant
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Erased, Subject, has_uuid, subject_column
@@ -154,6 +160,9 @@ class Columns:
             report.not_reached[label] = f"{report.not_reached.get(label, '')} {text}".lstrip()
         if not report.dry_run:
             report.not_reached |= _left_in_views(person, views)
+            tagged = [each for each in found if each.blind_indexes and _is_of_kind(each, person)]
+            if tagged and report.had_key:
+                _erase_late_values_on_commit(tagged, person)
 
     def export(self, person: Person) -> dict[str, list[Any]]:
         """Return the person's rows by model, without the fields that belong to other persons."""
@@ -166,6 +175,33 @@ class Columns:
             for value in _of(values, _Owner.PERSON, _Owner.ORPHAN):
                 rows[field.model][value.pk].add(field)
         return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
+
+
+def _erase_late_values_on_commit(fields: list[Any], person: Person) -> None:
+    """Remove the blind index tags of the values that are saved while the erasure runs.
+
+    Such a write has read the key before it was destroyed, and may be waiting for its row. If writes locked
+    the key instead, they could deadlock with the erasure, which locks the key before the rows.
+    """
+    tenant = active_tenant()
+
+    def erase_late_values() -> None:
+        with in_tenant(tenant or None):
+            for field in fields:
+                own = _rows_with_id(subject_column(field), person).values_list("pk", flat=True)
+                for part in in_chunks(own):
+                    rows = all_rows(field.model, person.using).filter(pk__in=part)
+                    with transaction.atomic(using=person.using):
+                        list(_locked(rows.order_by("pk")).values_list("pk"))
+                        rows.filter(_uses_key(field, person)).update(**{field.name: Erased()})
+
+    # The erasure is committed by then, so an error is only logged.
+    transaction.on_commit(erase_late_values, using=person.using, robust=True)
+
+
+def _locked(rows: QuerySet[Any]) -> QuerySet[Any]:
+    no_key = connections[rows.db].features.has_select_for_no_key_update
+    return rows.select_for_update(no_key=no_key)
 
 
 def texts_of(person: Person, *, only_unique: bool = False) -> Iterator[str]:
@@ -320,8 +356,7 @@ def _values(field: Any, person: Person, *, lock: bool = False) -> list[_Value]:
     if lock:
         # Wait for transactions that are moving a row to somebody else, and read what they wrote.
         # The scan itself takes no locks, because MySQL would lock every row that it reads.
-        no_key = connections[person.using].features.has_select_for_no_key_update
-        locked = rows.select_for_update(no_key=no_key).values_list(*selected)
+        locked = _locked(rows).values_list(*selected)
         parts = in_chunks(rows.values_list("pk", flat=True))
         read = [row for part in parts for row in locked.filter(pk__in=part)]
     else:

@@ -17,6 +17,7 @@ from tests.integration.erasure.columns import text_of, texts
 from tests.integration.erasure.conftest import nurse, patient, refused, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
+from tests.support.waiting import wait_for_a_waiting_connection
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clinic")]
 
@@ -113,6 +114,24 @@ def test_an_erasure_waits_for_a_merge(with_save):
             assert reached.wait(30)
         assert type(erasing.exception()) is (type(None) if with_save else ErasureRefused)
     assert (Visit.objects.get().notes, is_erased(subject(twin))) == ("a broken arm", with_save)
+
+
+@on_postgresql_and_mysql
+def test_a_save_that_waits_for_the_erasure_leaves_no_tag():
+    ada = patient()
+
+    def save():
+        try:
+            ada.save()
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(2) as pool, transaction.atomic():
+        erase(subject(ada))
+        saving = pool.submit(save)
+        pool.submit(wait_for_a_waiting_connection).result()
+    saving.result()
+    assert not Patient.objects.filter(email="ada@example.com").exists()
 
 
 @on_every_database

@@ -48,6 +48,7 @@ from tests.integration.erasure.conftest import (
     Admitted,
     admit,
     destroy_key,
+    enter_again,
     nurse,
     patient,
     payload_of,
@@ -193,7 +194,7 @@ def test_a_person_who_comes_back_gets_a_new_key():
     assert not begin_anew(subject(ada))
     erase(subject(ada))
     assert begin_anew(subject(ada))
-    ada.save()
+    enter_again(ada)
     assert Patient.objects.get().name == name_in(admit(ada)) == "Ada"
     assert isinstance(name_in(old), Erased)
     assert erase(subject(ada)).had_key
