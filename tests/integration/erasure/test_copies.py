@@ -78,6 +78,7 @@ def test_a_replay_does_not_run_an_erased_call(durable):
     message_id = str(OutboxMessage.objects.get().message_id)
     run("outbox_replay", "--id", message_id, "--consumer", "celery-tasks", "--force")
     durable.work()
+    durable.later()
     assert greeted == [ADA]
     assert outcomes() == [("dead", "erased")]
 
