@@ -211,9 +211,9 @@ def texts_of(person: Person, *, only_unique: bool = False) -> Iterator[str]:
     """
     __traceback_hide__ = True
     for field in _fields_for(person):
-        if not isinstance(field, CharField | TextField):
-            continue
         if only_unique and not (field.blind_index and field.blind_index.unique):
+            continue
+        if not isinstance(field, CharField | TextField):
             continue
         values = _of(_values(field, person), _Owner.PERSON, _Owner.ORPHAN)
         for part in in_chunks(each.pk for each in values if each.is_readable()):

@@ -14,7 +14,7 @@ import json
 import re
 from abc import ABC, abstractmethod
 from base64 import b64decode
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
 from django.db import connections, transaction
@@ -25,8 +25,8 @@ from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.columns import may_be_of_other_tenant, texts_of
-from django_outbox.encryption.erasure.outbox.messages import bound_id, has_tenant_of
-from django_outbox.encryption.erasure.places import Erasure, Person, found_copies
+from django_outbox.encryption.erasure.outbox.messages import bound_id, has_tenant_of, personal_texts
+from django_outbox.encryption.erasure.places import Erasure, Person, Place, found_copies
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.jwe import WRAPPER, erased_member, is_wrapper, open_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
@@ -70,15 +70,20 @@ UNFINISHED: Final = gettext_noop("unfinished work")
 _NAMED: Final = 20
 
 
+def places() -> dict[str, Place]:
+    """Return this store of personal data, for ``erase()``."""
+    return {"copies": Copies()}
+
+
 class _Traces:
     """The texts by which a copy is known to be the person's.
 
     That is an e-mail address or a unique value of theirs, or their UUID beside any of their values.
     """
 
-    def __init__(self, person: Person, texts_in_events: Iterable[str]) -> None:
+    def __init__(self, person: Person) -> None:
         __traceback_hide__ = True
-        self._texts = _folded([*texts_of(person), *texts_in_events])
+        self._texts = _folded([*texts_of(person), *personal_texts(person)])
         unique = _folded(texts_of(person, only_unique=True))
         self._certain = {text for text in unique if len(text) >= _SHORTEST_UNIQUE}
         self._certain.update(filter(_ADDRESS.fullmatch, self._texts))
@@ -332,9 +337,6 @@ class _Outcomes(_Store):
 class Copies:
     """Takes part in erasures by overwriting the copies that are known to be the person's."""
 
-    def __init__(self, texts_in_events: Callable[[Person], Iterable[str]]) -> None:
-        self._texts_in_events = texts_in_events
-
     def erase(self, person: Person, report: Erasure) -> None:
         """Overwrite the copies that nothing needs any more, and name the others in ``report``."""
         __traceback_hide__ = True
@@ -360,7 +362,7 @@ class Copies:
 
     def _search(self, person: Person) -> tuple[list[_Store], dict[str, str]]:
         __traceback_hide__ = True
-        traces = _Traces(person, self._texts_in_events(person))
+        traces = _Traces(person)
         stores = [each(person, traces) for each in (_Messages, _Responses, _Outcomes) if traces]
         notes = Erasure(person.subject)
         for store in stores:

@@ -81,14 +81,11 @@ _CHUNK = 200
 
 def places() -> dict[str, Place]:
     """Return the outbox's stores of personal data, for ``erase()`` and ``export_subject()``."""
-    from django_outbox.encryption.erasure.outbox.copies import Copies
-
     found: dict[str, Place] = {"outbox": Messages(), "dead letters": DeadLetters()}
-    found["copies"] = Copies(_personal_texts)
     if outbox_settings().routes.of_kind(Kind.MAIL).routes:
         from django_outbox.encryption.erasure.outbox.mail import Mail
 
-        found["mail"] = Mail(_personal_texts)
+        found["mail"] = Mail(personal_texts)
     return found
 
 
@@ -146,7 +143,7 @@ def _exported(message: OutboxMessage) -> dict[str, Any]:
     return {**{name: getattr(message, name) for name in names}, "payload": payload}
 
 
-def _personal_texts(person: Person) -> Iterator[str]:
+def personal_texts(person: Person) -> Iterator[str]:
     """Yield the readable personal fields of the person's messages that are texts."""
     __traceback_hide__ = True
     for message in _messages_of(person):
