@@ -78,6 +78,8 @@ class Cause(StrEnum):
     """The message cannot be parsed."""
     NOT_STORED = auto()
     """The delivery only keeps the place of a received event that is a dead letter of its queue."""
+    BEHIND_DEAD_LETTER = auto()
+    """An earlier event of the aggregate is a dead letter of the broker's queue. No attempt was made."""
     ID_CLASH = auto()
     """A different event has the message's id, in the consumer's inbox or among the stored events."""
     INVALID = auto()

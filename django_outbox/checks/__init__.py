@@ -61,7 +61,6 @@ _WITH_VALID_SETTINGS: Final = (
     "mail.checks.check_index_keyring",
     "brokers.rabbitmq.checks.check_partitions",
     "brokers.rabbitmq.checks.check_order",
-    "checks.order.check_dead_letters",
     "checks.retry_schedules.check_retry_schedules",
     "schedules.checks.check_schedules",
     "brokers.kafka.checks.check_config",
@@ -135,7 +134,6 @@ _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.debezium.checks": parts.uses_debezium,
     "mongodb.checks": has_outbox_without_sql,
     "brokers.rabbitmq.checks": parts.uses_topology,
-    "checks.order": lambda: outbox_settings().topology or parts.uses_kafka(),
 }
 
 

@@ -85,6 +85,35 @@ class StartedAttempt(models.Model):
         return f"{self.queue or self.consumer} {self.message_id}"
 
 
+class DeadLetterPlace(models.Model):
+    """The place of a broker's dead letter among the events of its aggregate. See transports/places.py."""
+
+    # The places of an aggregate are in the order of their ids.
+    id = models.BigAutoField(primary_key=True)
+    queue = ExactCharField(max_length=255)
+    consumer = ExactCharField(max_length=100)
+    # A hash of the source and the aggregate.
+    aggregate = models.UUIDField()
+    message_id = models.UUIDField(db_index=True)
+    topic = ExactCharField(max_length=255)
+    # False if the event's route lets later events pass. The place then only keeps it ahead of them.
+    blocks = models.BooleanField()
+    created_at = models.DateTimeField(db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_place_once",
+                fields=["queue", "consumer", "aggregate", "message_id", "topic"],
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.queue} {self.consumer} {self.message_id}"
+
+
 class AggregateCursor(models.Model):
     """The highest sequence that a consumer has applied for an aggregate. It is never pruned."""
 

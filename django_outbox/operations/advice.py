@@ -126,6 +126,11 @@ _ADVICE: dict[str, Promise] = {
         " the dead letter that the error names. The later events of its aggregate then follow. If that"
         " dead letter no longer exists, discard this delivery."
     ),
+    Cause.BEHIND_DEAD_LETTER: _(
+        "The event has not failed. Requeue or discard the dead letter that the error names, and then"
+        " requeue this one. If that dead letter no longer exists, discard its id with outbox_dead_letters"
+        " all the same. If new events keep arriving behind these, pause their topics in the sender first."
+    ),
     Cause.ID_CLASH: _(
         "Two events have the same id, and the other one has arrived first. A requeue fails in the"
         " same way. Let the producer send this event again with an id of its own, and discard the message."

@@ -57,6 +57,7 @@ from django_outbox.models import (
     TaskRun,
     UnsentEvent,
 )
+from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.operations.inbox_retention import (
@@ -270,6 +271,7 @@ def prune(
             "unsent_events",
             "replies",
             "started_attempts",
+            "dead_letter_places",
         )
         if name in counts
     }
@@ -483,6 +485,10 @@ def _due_rows(
             yield _DueRows(
                 "external_calls", due, column="updated_at", outboxes=outboxes, status=state
             )
+    if retention.dead is not None and has_table(DeadLetterPlace, alias):
+        places = DeadLetterPlace.objects.using(alias).order_by("id")
+        places = places.filter(created_at__lt=DatabaseNow() - retention.dead)
+        yield _DueRows("dead_letter_places", places)
     if retention.published is not None:
         runs = TaskRun.objects.using(alias).older_than(retention.published)
         yield _DueRows("task_runs", runs.order_by("last_attempted_at"))

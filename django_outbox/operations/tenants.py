@@ -39,6 +39,7 @@ from django_outbox.models import (
     SentSeries,
     Status,
 )
+from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations.audit import audited
 from django_outbox.tenants import (
     TENANT_HEADER,
@@ -253,7 +254,7 @@ def _forget_inbox(name: str) -> None:
     consumers, suffix = all_consumers(), scoped_name("", name)
     declared = {inbox_name_in(each, name) for each in consumers}
     for alias in {alias_for(ProcessedMessage), *map(inbox_alias, consumers)}:
-        for model in (ProcessedMessage, AggregateCursor):
+        for model in (ProcessedMessage, AggregateCursor, DeadLetterPlace):
             if has_table(model, alias):
                 rows = QuerySet[Any](model, using=alias)
                 similar = rows.filter(consumer__endswith=suffix).values_list("consumer", flat=True)

@@ -64,7 +64,7 @@ from django_outbox.transports.base import (
     Timed,
     Transactional,
 )
-from django_outbox.transports.sizes import OversizedMessage
+from django_outbox.transports.sizes import OversizedMessage, abridged
 from django_outbox.transports.turns import Turns
 
 logger = get_logger("django_outbox.consumers")
@@ -181,6 +181,8 @@ class Undecoded:
 
     item: Incoming
     disposition: Ack | GiveUp
+    outline: Decoded | None = None
+    """For an oversized event of an ordered queue, the event without its payload."""
 
 
 type Fetched = Decoded | Undecoded
@@ -291,9 +293,10 @@ class Handlers:
         """
         try:
             message = self._source.decode(item)
+        except OversizedMessage as error:
+            return Undecoded(item, GiveUp(str(error), Cause.TOO_LARGE.value), self._outline(item))
         except MalformedMessage as error:
-            cause = Cause.TOO_LARGE if isinstance(error, OversizedMessage) else Cause.MALFORMED
-            return Undecoded(item, GiveUp(str(error), cause.value))
+            return Undecoded(item, GiveUp(str(error), Cause.MALFORMED.value))
         if message is None:
             return Undecoded(item, SKIP)
         if message.attempt != item.failures + 1:
@@ -308,6 +311,13 @@ class Handlers:
         if queue:
             matching = queue.readers(matching)
         return Decoded(item, message, matching)
+
+    def _outline(self, item: Incoming) -> Decoded | None:
+        if item.ordering_key is None:
+            return None
+        body = abridged(item.headers, item.body)
+        outline = self.read(replace(item, body=body)) if body != item.body else None
+        return outline if isinstance(outline, Decoded) else None
 
     def run_alone(self, received: Decoded) -> list[tuple[Decoded, Disposition]]:
         """Run the consumers on one message, and return a list with its (message, disposition) pair.
@@ -489,7 +499,7 @@ class Handlers:
                     consumer,
                     messages,
                     in_order=in_order,
-                    stop_at_dead=any(received.item.retries_durably for received in part),
+                    stop_at_dead=in_order,  # The later events may have to wait for it.
                     leases=[received.item.lease for received in part],
                     before_commit=ack,
                     on_error=self.on_error,

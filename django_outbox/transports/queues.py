@@ -55,6 +55,11 @@ class ConsumedQueue:
         return self.is_ordered
 
     @property
+    def has_delivery_limit(self) -> bool:
+        """Return whether the broker itself dead-letters a message that it has delivered too often."""
+        return False
+
+    @property
     def waits_unacknowledged(self) -> bool:
         """Return whether a message that waits for a retry counts against the broker's ack timeout."""
         return False

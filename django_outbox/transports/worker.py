@@ -15,6 +15,7 @@ from functools import partial
 from math import inf
 from time import monotonic, sleep
 from typing import Final, assert_never
+from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -50,6 +51,7 @@ from django_outbox.transports.handling import (
     log_dead_letter,
 )
 from django_outbox.transports.pausing import SourcePauses
+from django_outbox.transports.places import Places, blocks_when_dead
 from django_outbox.transports.turns import Turns
 from django_outbox.transports.waiting import Blocked, Waiting
 
@@ -98,6 +100,7 @@ class Worker:
         self._leased = source if isinstance(source, Leased) else None
         self._extender = Extender(source)
         self._pauses = SourcePauses(source, self.consumers)
+        self._places = Places(source, self._wait_for_database)
         self._largest_batch = max((consumer.batch or 1 for consumer in self.consumers), default=1)
         self._stop: Stop = _NeverStop()
         self._waiting = Waiting(source)
@@ -289,10 +292,25 @@ class Worker:
     def _handle_fetched(self, items: Sequence[Incoming]) -> None:
         # Decoding them in one go is much faster than decoding each between two transactions.
         fetched = [self._handlers.read(item) for item in items]
+        self._places.forget()
+        for received in fetched:
+            if isinstance(received, Decoded) and self._may_be_taken_away(received.item):
+                self._repeating_in_outage(self._keep_place, received)
         self._handle(fetched, catch_up=True)
         if self._unsettled:
             lost = [item for item in self._unsettled if self.source.is_lost(item)]
             self._release(lost)
+
+    def _may_be_taken_away(self, item: Incoming) -> bool:
+        """Return whether the broker may dead-letter the message without telling any worker."""
+        if not item.redelivered or item.ordering_key is None:
+            return False
+        queue = self.source.queues.get(item.queue)
+        return queue is not None and queue.has_delivery_limit
+
+    def _keep_place(self, received: Decoded) -> None:
+        if not self.source.is_lost(received.item):
+            self._places.keep(received, blocks=blocks_when_dead(received.message))
 
     def _release(self, items: Sequence[Incoming]) -> None:
         for item in items:
@@ -334,6 +352,7 @@ class Worker:
         remaining = deque(fetched)
         batch: list[Decoded] = []
         batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
+        is_closed = False  # Whether the batch must run before the next message is looked at.
         while remaining or batch:
             self._between_messages(idle=False)
             if not self._wait_while_paused() or not self._should_continue():
@@ -341,12 +360,25 @@ class Worker:
             if batch and self.source.is_lost(batch[0].item):  # A pause has ended its subscription.
                 batch = [received for received in batch if not self.source.is_lost(received.item)]
                 continue
-            if remaining and not self._ends_batch(remaining[0], batch, batch_consumers):
+            is_closed = is_closed and bool(batch)
+            if remaining and not (
+                is_closed or self._ends_batch(remaining[0], batch, batch_consumers)
+            ):
                 current = remaining.popleft()
                 if self.source.is_lost(current.item) or self._queue_if_blocked(current):
                     continue
                 if isinstance(current, Decoded):
                     if self._defer(current):
+                        continue
+                    earlier = self._repeating_in_outage(self._places.first_ahead_of, current)
+                    if self._stop.is_set or self.source.is_lost(current.item):
+                        continue
+                    if earlier and batch:  # The batch may end that place.
+                        remaining.appendleft(current)
+                        is_closed = True
+                        continue
+                    if earlier:
+                        self._put_behind(current, earlier)
                         continue
                     consumers = self._batched_by(current)
                     if consumers:
@@ -434,6 +466,14 @@ class Worker:
                 return True
         return False
 
+    def _put_behind(self, received: Decoded, earlier: UUID) -> None:
+        """Dead-letter an event without an attempt, because an earlier one of its aggregate is dead."""
+        reason = f"it waits for the dead letter {earlier}, an earlier event of its aggregate"
+        disposition = GiveUp(reason, Cause.BEHIND_DEAD_LETTER.value)
+        self._count += 1
+        self._handlers.count(received.item, "", disposition, received.message)
+        self._settle(received, disposition, received.message.attempt)
+
     def _handle_alone(self, fetched: Fetched) -> None:
         if isinstance(fetched, Undecoded):
             if isinstance(fetched.disposition, GiveUp):
@@ -446,7 +486,7 @@ class Worker:
             self._carry_out(fetched, disposition)
         else:
             decisions = self._repeating_in_outage(self._handlers.run_alone, fetched)
-            for received, disposition in decisions:
+            for received, disposition in decisions or ():
                 self._carry_out(received, disposition)
 
     def _handle_batch(self, batch: Sequence[Decoded]) -> list[Decoded]:
@@ -456,19 +496,17 @@ class Worker:
         message and must stay in order.
         """
         decided = set()
-        for received, disposition in self._repeating_in_outage(self._handlers.run, batch):
+        for received, disposition in self._repeating_in_outage(self._handlers.run, batch) or ():
             decided.add(received.item)
             if not self._queue_if_blocked(received):
                 self._carry_out(received, disposition)
         return [received for received in batch if received.item not in decided]
 
-    def _repeating_in_outage[T](
-        self, run: Callable[[T], list[tuple[Decoded, Disposition]]], work: T
-    ) -> list[tuple[Decoded, Disposition]]:
+    def _repeating_in_outage[T, R](self, run: Callable[[T], R], work: T) -> R | None:
         """Return ``run(work)``, and repeat the call after a wait whenever it raises
         ``SourceUnavailable``.
 
-        Skipping the messages instead would break their order. Return an empty list if the worker is
+        Skipping the messages instead would break their order. Return None if the worker is
         stopped. With ``until_empty``, the error propagates instead.
         """
         outages = 0
@@ -480,7 +518,7 @@ class Worker:
                     raise
                 outages += 1
                 self._wait_for_source(error, outages)
-        return []
+        return None
 
     def _carry_out(self, received: Decoded, disposition: Disposition) -> None:
         """Apply the disposition: keep the message in memory for its retry, or settle it at the source."""
@@ -518,7 +556,7 @@ class Worker:
         match disposition:
             case Ack(processed):
                 item.was_handled = processed is not Processed.DUPLICATE
-                call = partial(source.ack, item)
+                call = partial(self._ack, fetched)
             case RetryLater(delay, reason):
                 item.reason = reason
                 call = partial(source.retry, item, delay, failures=attempt)
@@ -533,8 +571,18 @@ class Worker:
         self._extender.remove(item)
         self._waiting.settle(item, call)
 
+    def _ack(self, fetched: Fetched) -> None:
+        if isinstance(fetched, Decoded):
+            self._places.end(fetched)
+        self.source.ack(fetched.item)
+
     def _dead_letter(self, fetched: Fetched, reason: str) -> None:
         item = fetched.item
+        if event := fetched if isinstance(fetched, Decoded) else fetched.outline:
+            if item.cause == Cause.BEHIND_DEAD_LETTER or blocks_when_dead(event.message):
+                self._places.keep(event, blocks=True)
+            else:
+                self._places.end(event)
         self.source.dead_letter(item, reason)
         if isinstance(fetched, Decoded):
             self._handlers.allow_requeue(fetched)

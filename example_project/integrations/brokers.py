@@ -45,7 +45,6 @@ def _use_consumers(outbox: dict[str, Any], env: environ.Env) -> None:
             }
         }
     elif kafka_servers := env.list("OUTBOX_KAFKA_SERVERS", default=[]):
-        outbox["ROUTES"][0][1]["on_dead"] = "pass"  # A partition cannot wait for a dead letter.
         outbox["PUBLISHERS"] = {
             "default": {
                 "BACKEND": "django_outbox.publishers.kafka.KafkaPublisher",

@@ -22,7 +22,6 @@ OUTBOX = {
         "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
         "URL": env("OUTBOX_BROKER_URL"), "EXCHANGE": QUEUE,
     }},
-    "ROUTES": [("#", {"on_dead": "pass"})],
     "TOPOLOGY": {"QUEUES": {QUEUE: {"CONSUMERS": ["ledger"], "RETRY_DELAYS": [1], **ORDER}}},
 }
 """

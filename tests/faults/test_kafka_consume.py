@@ -75,8 +75,7 @@ def test_it_reads_from_the_publisher_that_is_named_and_serves_its_metrics(
 ) -> None:
     Balance.objects.create(account="sales")
     own = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
-    publishers = {"default": own, "theirs": group.outbox["PUBLISHERS"]["default"]}
-    outbox = {"PUBLISHERS": publishers, "ROUTES": group.outbox["ROUTES"]}
+    outbox = {"PUBLISHERS": {"default": own, "theirs": group.outbox["PUBLISHERS"]["default"]}}
     alive, port = tmp_path / "alive", free_port()
     group.publish(message := order(1, amount=1))
     consumer = workers.outbox_consume(
@@ -338,8 +337,7 @@ def test_missing_topics_are_said_at_once(
 ) -> None:
     backend = "django_outbox.publishers.kafka.KafkaPublisher"
     publisher = {"BACKEND": backend, "SERVERS": kafka.address, "TOPICS": "nobody.made.it"}
-    outbox = {"PUBLISHERS": {"default": publisher}, "ROUTES": [("#", {"on_dead": "pass"})]}
-    consumer = workers.outbox_consume(outbox, "--queue", "ledger")
+    consumer = workers.outbox_consume({"PUBLISHERS": {"default": publisher}}, "--queue", "ledger")
     assert consumer.wait() == 1
     assert "nobody.made.it" in consumer.text
     assert "manage.py outbox_topology" in consumer.text

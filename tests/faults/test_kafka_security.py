@@ -58,10 +58,7 @@ def options(broker: KafkaBroker, config: dict[str, str]) -> dict[str, Any]:
 
 def outbox(broker: KafkaBroker, config: dict[str, str]) -> dict[str, Any]:
     backend = "django_outbox.publishers.kafka.KafkaPublisher"
-    return {
-        "PUBLISHERS": {"default": {"BACKEND": backend, **options(broker, config)}},
-        "ROUTES": [("#", {"on_dead": "pass"})],
-    }
+    return {"PUBLISHERS": {"default": {"BACKEND": backend, **options(broker, config)}}}
 
 
 def command(*arguments: str) -> str:

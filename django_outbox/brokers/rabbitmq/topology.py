@@ -157,6 +157,11 @@ class WorkQueue(ConsumedQueue):
         """Whether the queue has partitions, and does not say that it needs no order."""
         return self.is_ordered and self.needs_order
 
+    @property
+    def has_delivery_limit(self) -> bool:
+        """Whether it is a quorum queue."""
+        return self.kind == "quorum"
+
     def loses_order_of(self, consumers: Iterable[Consumer]) -> bool:
         """Return whether ``outbox_consume`` would break an order on which one of these consumers may rely."""
         has_events = any(not consumer.runs_tasks for consumer in self.receivers(consumers))

@@ -70,7 +70,6 @@ from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
 from django_outbox.runtime.stop import StopFlag, stop_on_signals, stop_with_parent
 from django_outbox.runtime.supervisor import Supervisor
 from django_outbox.runtime.waiting import reporting_waits
-from django_outbox.transports.order import passed_dead_letters
 from django_outbox.transports.worker import Worker, share_drain, share_process
 
 if TYPE_CHECKING:
@@ -346,9 +345,6 @@ def _workers(
 
 
 def _refuse_unordered(worker: Worker) -> None:
-    for consumed in worker.source.queues.values():
-        if error := passed_dead_letters(consumed, worker.consumers):
-            raise CommandError(f"{error.msg} {error.hint}")
     if worker.source.transport != "rabbitmq":
         return
     from django_outbox.brokers.rabbitmq.checks import unordered_queue
@@ -372,7 +368,7 @@ def _has_rabbitmq_partitions(worker: Worker) -> bool:
 def _counts_ordered_messages(worker: Worker) -> bool:
     """Return whether the worker reads a partitioned RabbitMQ queue that has a delivery limit."""
     queues = worker.source.queues.values()
-    return any(each.is_ordered and getattr(each, "kind", "") == "quorum" for each in queues)
+    return any(each.is_ordered and each.has_delivery_limit for each in queues)
 
 
 def _loses_nothing_by_exiting(worker: Worker) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.foundation.logs import message_count_text
@@ -48,12 +49,14 @@ from django_outbox.operations.messages.changes import DISCARD, REQUEUE
 from django_outbox.operations.messages.faults import fault_groups
 from django_outbox.operations.messages.forgotten import Include
 from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.receivers import broker_queues as consumed_queues
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.database import select_rows
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
 from django_outbox.operations.selected.letters import SelectedLetters
 from django_outbox.operations.selected.warnings import risk_warnings, warnings_about
 from django_outbox.transports.dead_letters import Decision
+from django_outbox.transports.places import end_places_by_id
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
 _NAMED: Final = 3
@@ -233,7 +236,25 @@ class Command(ActionCommand):
             in_outbox = replace(select_rows(self.action, dead), deliveries=None)
             self.say(in_outbox.warnings())
             parts.append(Part(in_outbox, "in the outbox"))
-        return self.carry_out(parts, selection.message_ids, logged)
+        has_matched = self.carry_out(parts, selection.message_ids, logged)
+        if self.action is DISCARD and not (has_matched or self.options["dry_run"]):
+            return self._end_places(selection)
+        return has_matched
+
+    def _end_places(self, selection: Selection) -> bool:
+        """End the places of the named dead letters, which no longer exist. Return whether they had any."""
+        ids = selection.message_ids
+        if not ids or selection != Selection(message_ids=ids):
+            return False
+        names = self.options["queue"]
+        ended = 0
+        for queue in consumed_queues():
+            is_named = not names or queue.name in names or queue.dead_letter_queue in names
+            if is_named and queue.promises_order:
+                ended += end_places_by_id(queue.name, queue.readers(all_consumers()), ids)
+        if ended:
+            self.say(["Later events no longer wait for these ids. Requeue those that have waited."])
+        return bool(ended)
 
     def _show(self, stores: AllDeadLetters, queues: Sequence[str], selection: Selection) -> bool:
         """List the dead letters, or show those that are named. Return whether any have matched."""

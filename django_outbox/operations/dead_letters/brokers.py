@@ -136,6 +136,7 @@ class BrokerQueues:
         restores = decision is Decision.DISCARD
         handled: list[placeholders.Letter] = []
         of_reader: list[placeholders.Letter] = []
+        ended: list[DeadLetter] = []
 
         def decide(letter: DeadLetter) -> Decision:
             nonlocal seen, forgotten, restores
@@ -146,6 +147,8 @@ class BrokerQueues:
             if unsent and (memory := inboxes.recall([letter])[0]) in unsent:
                 if memory is Memory.HANDLED:
                     handled.extend(inboxes.of_reader([letter]))
+                    with suppress(DatabaseError):  # The next dead letters may wait for it.
+                        inboxes.end_places([letter])
                     return Decision.DISCARD
                 forgotten += 1
                 return Decision.KEEP
@@ -156,6 +159,8 @@ class BrokerQueues:
                     restores = False
             decided.append((letter.id, queue))
             of_reader.extend(inboxes.of_reader([letter]))
+            if decision is Decision.DISCARD and inboxes.has_places:
+                ended.append(letter)
             if selection.message_ids:
                 _log_decision(queue, letter, decision, reason)
             return decision
@@ -174,6 +179,8 @@ class BrokerQueues:
                     placeholders.release(outbox_alias(), handled)
                 if change == "discard" and of_reader:
                     placeholders.discard(outbox_alias(), of_reader, reason)
+                if change == "discard":
+                    inboxes.end_places(ended)
         visit.forgotten = forgotten
         if decision is Decision.REQUEUE:
             visit.handled = visit.discarded

@@ -29,7 +29,7 @@ from django_outbox.consumers.inbox import (
     inbox_name,
     remember,
 )
-from django_outbox.consumers.registry import Consumer, consumers_for, is_registered
+from django_outbox.consumers.registry import Consumer, all_consumers, consumers_for, is_registered
 from django_outbox.deliveries.placeholders import Letter
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.messages import Message
@@ -46,6 +46,7 @@ from django_outbox.operations.receivers import (
 )
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.dead_letters import DeadLetter
+from django_outbox.transports.places import end_places
 from django_outbox.transports.queues import ConsumedQueue
 
 
@@ -116,6 +117,20 @@ class Inboxes:
                 is_clash = each.cause == Cause.ID_CLASH
                 found.append(Letter(each.id, each.topic, each.queue, consumer, is_clash))
         return found
+
+    @property
+    def has_places(self) -> bool:
+        """Whether later events of ``outbox_consume`` may wait for these dead letters."""
+        return any(queue.promises_order for queue in self._queues)
+
+    def end_places(self, letters: Iterable[DeadLetter]) -> None:
+        """Let the events go on that wait for these dead letters. See transports/places.py."""
+        __traceback_hide__ = True
+        for letter in letters if self.has_places else ():
+            consumers = self._consumers(letter.topic, letter.task) if letter.task else None
+            for queue in self._queues:
+                readers = consumers or queue.readers(all_consumers())
+                end_places(queue.name, readers, message_in(letter))
 
     def likely_consumers(self, row: _Failure) -> tuple[Consumer, ...]:
         """Return the consumers that a requeue would probably reach, without reading the content."""

@@ -119,6 +119,8 @@ class TableQueue:
             return 0
         if letters := self._of_reader(self.dead(ids), inboxes):
             placeholders.release(self.alias, letters)
+        if inboxes.has_places:
+            inboxes.end_places(map(self.letter, self.dead(ids)))
         return self._mark(self.dead(ids), DeadLetterStatus.HANDLED)
 
     def discard(self, step: QuerySet[StoredDeadLetter], inboxes: Inboxes, reason: str) -> int:
@@ -134,6 +136,8 @@ class TableQueue:
             others = twins.exclude(id__in=list(step.values_list("id", flat=True)))
             kept = set(self._of_reader(others, inboxes))
             placeholders.discard(self.alias, [it for it in letters if it not in kept], reason)
+        if inboxes.has_places:
+            inboxes.end_places(map(self.letter, step))
         return self._mark(step, DeadLetterStatus.DISCARDED)
 
     def returning(self) -> AbstractContextManager[SendBack]:

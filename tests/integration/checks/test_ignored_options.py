@@ -16,7 +16,6 @@ pytestmark = pytest.mark.slow
 
 RETRIES = "django_outbox.E224"
 ORDER = "django_outbox.E225"
-PASSING = "django_outbox.E226"
 LOCAL = {"BACKEND": LOCAL_PUBLISHER}
 
 
@@ -123,41 +122,3 @@ def test_needs_order_must_be_true_or_false(outbox_settings, run_checks):
     outbox_settings(TOPOLOGY=queue(BINDINGS=["#"], NEEDS_ORDER="no"))
     [error] = run_checks()
     assert "NEEDS_ORDER" in error.msg
-
-
-PASS = {"on_dead": "pass"}
-
-
-@pytest.mark.parametrize(
-    ("routes", "refused"),
-    [
-        ([("#", {})], "order.*, refund.made."),
-        ([("own.#", PASS)], "order.*, refund.made."),
-        ([("order.*", PASS), ("#", {})], "refund.made."),
-        ([("order.paid", {}), ("#", PASS)], "order.*."),
-        ([("order.#", PASS), ("refund.*", {"ordering": "none"}), ("#", {})], ""),
-        ([("#", PASS)], ""),
-    ],
-)
-def test_partitions_are_refused_for_the_topics_that_wait_for_dead_letters(found, routes, refused):
-    consumer("order.*", "refund.made", name="ledger")(handle)
-    errors = found(PASSING, ROUTES=routes, TOPOLOGY=queue(CONSUMERS=["ledger"], PARTITIONS=2))
-    assert len(errors) == bool(refused)
-    assert all(f": {refused} " in error.hint for error in errors)
-
-
-def test_a_dead_letter_may_be_passed_if_nothing_relies_on_the_order(found):
-    consumer("order.*", name="ledger")(handle)
-    consumer("order.*", name="search", drop_stale=True)(print)
-    for options in (
-        {"CONSUMERS": ["search"]},
-        {"CONSUMERS": ["ledger"], "NEEDS_ORDER": False},
-        {"BINDINGS": ["order.*"]},  # It may belong to another service.
-    ):
-        assert found(PASSING, TOPOLOGY=queue(PARTITIONS=2, **options)) == []
-
-
-def test_partitions_that_celery_reads_wait_for_dead_letters(found, app):
-    consumer("order.*", name="ledger")(handle)
-    celery = {"APP": f"{__name__}:shop", "RECEIVE_FROM": ["orders"]}
-    assert found(PASSING, CELERY=celery, TOPOLOGY=queue(CONSUMERS=["ledger"], PARTITIONS=2)) == []

@@ -57,8 +57,7 @@ def topology(**queues):
     """Settings of a project that receives from RabbitMQ."""
     backend = "django_outbox.publishers.rabbitmq.RabbitMQPublisher"
     publisher = {"BACKEND": backend, "URL": "amqp://broker", "EXCHANGE": "events"}
-    routes = [("#", {"on_dead": "pass"})]
-    return {"PUBLISHERS": {"default": publisher}, "ROUTES": routes, "TOPOLOGY": {"QUEUES": queues}}
+    return {"PUBLISHERS": {"default": publisher}, "TOPOLOGY": {"QUEUES": queues}}
 
 
 def test_a_queue_that_brings_what_no_consumer_takes_is_reported(

@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django_outbox.brokers.rabbitmq.topology import WorkQueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.exceptions import PostponeMessage, RejectMessage
+from django_outbox.exceptions import PostponeMessage
 from django_outbox.transports import InMemorySource, Worker
 from tests.support.deliveries import book, booked
 from tests.support.messages import received
@@ -133,40 +133,6 @@ def test_a_queue_that_would_lose_the_order_is_refused_until_it_needs_none(plant,
     outbox_settings(TOPOLOGY=plant.settings)
     consume(plant.queue, "--once")
     assert booked() == [0]
-
-
-@pytest.fixture(params=["partition", pytest.param("group", marks=pytest.mark.full)])
-def ordered(request):
-    return request.getfixturevalue(request.param)
-
-
-@pytest.fixture
-def partition(rabbitmq):
-    made = Plant(rabbitmq, PARTITIONS=1)
-    [name] = made.topology.work_queue(made.queue).names
-    # The shared broker lacks the plugin that routes to partitions.
-    made.send = lambda body, properties, _: made.send_to_queue(body, properties, name)
-    yield made
-    made.remove()
-
-
-@pytest.mark.slow
-def test_no_event_passes_a_dead_letter_until_its_route_allows_that(ordered, outbox_settings):
-    @consumer("#", name="ledger")
-    def reject_first(message):
-        if message.payload["n"] == 0:
-            raise RejectMessage("closed")
-        book(message)
-
-    for n in range(2):
-        ordered.publish(replace(numbered(n), aggregate_id="7"))
-    outbox_settings(**ordered.outbox | {"ROUTES": [("#", {})]})
-    with pytest.raises(CommandError, match=f"{ordered.queue}.*on_dead"):
-        consume(ordered.queue, "--once")
-    assert booked() == []
-    outbox_settings(ROUTES=[("#", {"on_dead": "pass"})])
-    consume(ordered.queue, "--once")
-    assert booked() == [1]
 
 
 def test_max_messages_far_below_the_smallest_prefetch_is_refused(plant):
