@@ -2,7 +2,8 @@
 
 Listing receives each dead letter and then returns it to the queue. A quorum queue counts this as a
 delivery, and permanently drops a message that exceeds its delivery limit. This module therefore
-refuses to read a queue that has such a limit.
+refuses to read a queue that has such a limit. Only the management API shows the limit of a policy.
+Without it, a dead letter is returned only once, and is then replaced with a copy that has no count.
 
 From RabbitMQ 4, every quorum queue has a limit unless it is declared without one, as
 ``outbox_topology`` does. From 4.3, a dead letter also keeps the delivery count from its original
@@ -62,7 +63,7 @@ from django_outbox.transports.dead_letters import (
     letter_of,
     text_of,
 )
-from django_outbox.transports.headers import QUEUE, first_routing_key
+from django_outbox.transports.headers import CAUSE, DEAD_AT, QUEUE, REASON, first_routing_key
 
 #: The maximum number of dead letters that are read from RabbitMQ into memory at a time.
 _PORTION: Final = 100
@@ -160,19 +161,26 @@ class RabbitMQDeadLetters:
             if not is_ours or not visit.total:
                 return visit
             self._refuse_delivery_limit(broker, queue)
-            with closing(_Portions(self._connection, queue)) as reading:
+            with (
+                closing(_Portions(self._connection, queue)) as reading,
+                closing(self._publisher()) as publisher,
+            ):
                 while visit.seen < visit.total and visit.moved < _MOVED_AT_ONCE:
                     size = 0 if is_stopped() else min(visit.total - visit.seen, _PORTION)
                     if not (portion := reading.portion(size)):
                         break
                     refusals = keep([_taken(each) for each in portion])
                     visit.seen += len(portion)
+                    kept: list[AmqpDelivery] = []
                     for delivery, refusal in zip(portion, refusals, strict=True):
                         if refusal:
                             visit.refused[refusal] += 1
+                            kept.append(delivery)
                         else:
                             delivery.ack()
                             visit.moved += 1
+                    if any(map(self._may_be_dropped, kept)):
+                        _renew(queue, kept, publisher)
                 if reading.close_reason and not visit.seen:
                     raise _refused(queue, reading.obstacle or reading.close_reason)
                 reading.flush()
@@ -231,6 +239,7 @@ class RabbitMQDeadLetters:
     def _go_through(
         self, queue: str, decide: Callable[[DeadLetter], Decision], number: int, visit: Visit
     ) -> None:
+        is_renewing = False
         with (
             closing(_Portions(self._connection, queue)) as reading,
             closing(self._publisher()) as publisher,
@@ -242,6 +251,7 @@ class RabbitMQDeadLetters:
                         "another consumer of this queue has received the remaining messages"
                     )
                 chosen: list[AmqpDelivery] = []
+                kept: list[AmqpDelivery] = []
                 for delivery in portion:
                     decision = decide(_letter(delivery))
                     visit.seen += 1
@@ -250,13 +260,28 @@ class RabbitMQDeadLetters:
                         visit.discarded += 1
                     elif decision is Decision.REQUEUE:
                         chosen.append(delivery)
+                    else:
+                        kept.append(delivery)
                 for delivery in self._requeue(queue, chosen, publisher, visit):
                     delivery.ack()
                     visit.requeued += 1
+                    chosen.remove(delivery)
+                kept = sorted([*kept, *chosen], key=lambda each: each.tag)
+                if is_renewing or any(map(self._may_be_dropped, kept)):
+                    is_renewing = _renew(queue, kept, publisher)
+            unread = visit.total - visit.seen
+            while is_renewing and unread and not visit.interruption:  # They would come first.
+                portion = reading.portion(min(unread, _PORTION))
+                unread -= len(portion)
+                is_renewing = bool(portion) and _renew(queue, portion, publisher)
             if reading.close_reason and not visit.seen:
                 raise _refused(queue, reading.obstacle or reading.close_reason)
             if reading.close_reason:
                 visit.interruption = reading.close_reason.text
+
+    def _may_be_dropped(self, delivery: AmqpDelivery) -> bool:
+        """Return whether returning the message could exceed the limit of a policy that is unknown."""
+        return not self._topology.management_url and bool(delivery.headers.get("x-delivery-count"))
 
     def _requeue(
         self,
@@ -280,20 +305,38 @@ class RabbitMQDeadLetters:
                 waiting.append((delivery, _fresh_copy(delivery, exchange, key)))
             else:
                 visit.refused["the headers do not name the original queue"] += 1
-        while waiting and not visit.interruption:
-            # Receipts identify messages by id, so two messages with the same id cannot be sent
-            # together.
-            sent: dict[UUID, tuple[AmqpDelivery, Outgoing]] = {}
-            waiting = [
-                each for each in waiting if sent.setdefault(each[1].message_id, each) is not each
-            ]
-            for receipt in publisher.send([copy for _, copy in sent.values()]):
-                if receipt.outcome is Outcome.CONFIRMED:
-                    yield sent[receipt.message_id][0]
-                elif receipt.outcome is Outcome.BROKER_DOWN:
-                    visit.interruption = receipt.reason
-                else:
-                    visit.refused[_why_refused(receipt)] += 1
+        return _send(waiting, publisher, visit)
+
+
+def _renew(queue: str, kept: Sequence[AmqpDelivery], publisher: ConfirmingPublisher) -> bool:
+    """Replace dead letters with copies at the end of their queue. Return whether the next ones can follow."""
+    outcome = Visit(total=len(kept))
+    copies = [(each, _uncounted_copy(each, queue)) for each in kept]
+    renewed = 0
+    for delivery in _send(copies, publisher, outcome):
+        delivery.ack()
+        renewed += 1
+    return bool(renewed or not kept) and not outcome.interruption
+
+
+def _send(
+    waiting: Sequence[tuple[AmqpDelivery, Outgoing]], publisher: ConfirmingPublisher, visit: Visit
+) -> Iterator[AmqpDelivery]:
+    """Publish the copies, and yield the original of each confirmed one. Record failures in ``visit``."""
+    while waiting and not visit.interruption:
+        # Receipts identify messages by id, so two messages with the same id cannot be sent
+        # together.
+        sent: dict[UUID, tuple[AmqpDelivery, Outgoing]] = {}
+        waiting = [
+            each for each in waiting if sent.setdefault(each[1].message_id, each) is not each
+        ]
+        for receipt in publisher.send([copy for _, copy in sent.values()]):
+            if receipt.outcome is Outcome.CONFIRMED:
+                yield sent[receipt.message_id][0]
+            elif receipt.outcome is Outcome.BROKER_DOWN:
+                visit.interruption = receipt.reason
+            else:
+                visit.refused[_why_refused(receipt)] += 1
 
 
 def _why_refused(receipt: Receipt) -> str:
@@ -547,16 +590,33 @@ def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _fresh_copy(delivery: AmqpDelivery, exchange: str, routing_key: str) -> Outgoing:
     """Return a copy of the dead letter with its attempt count and failure headers reset."""
-    death = _death_of(delivery.headers)
-    if keys := death.get("routing-keys"):
-        # RabbitMQ dead-lettered this message itself, and replaced its routing key with the queue
-        # name.
-        first = text_of(death.get("exchange")), text_of(keys[0])
-        delivery = delivery._replace(exchange=first[0], routing_key=first[1])
     headers: dict[str, str | int] = {}
     if {"task", "retries"} <= delivery.headers.keys():  # Celery's attempt counter
         headers["retries"] = 0
     aggregate_id = text_of(delivery.headers.get(PARTITION_HEADER))
     if aggregate_id and delivery.headers.keys().isdisjoint(BUCKETS):
         headers[bucket_of(aggregate_id)] = 1
-    return copy_of(delivery, exchange, routing_key, headers)
+    return copy_of(_as_first_published(delivery), exchange, routing_key, headers)
+
+
+def _uncounted_copy(delivery: AmqpDelivery, queue: str) -> Outgoing:
+    """Return a copy for the dead-letter queue ``queue``. It loses the broker's headers, so ours say the same."""
+    letter = _letter(delivery)
+    reason = _reason_of(_death_of(delivery.headers), delivery)
+    headers = {
+        REASON: text_of(delivery.headers.get(REASON), reason),
+        CAUSE: letter.cause,
+        QUEUE: letter.queue,
+        DEAD_AT: letter.given_up_at.isoformat() if letter.given_up_at else "",
+    }
+    known = {name: value for name, value in headers.items() if value}
+    return copy_of(_as_first_published(delivery), "", queue, known)
+
+
+def _as_first_published(delivery: AmqpDelivery) -> AmqpDelivery:
+    """Restore the exchange and the routing key, which RabbitMQ replaces if it dead-letters a message itself."""
+    death = _death_of(delivery.headers)
+    if keys := death.get("routing-keys"):
+        exchange = text_of(death.get("exchange"))
+        return delivery._replace(exchange=exchange, routing_key=text_of(keys[0]))
+    return delivery

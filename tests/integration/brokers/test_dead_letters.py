@@ -134,6 +134,50 @@ def test_a_policy_s_delivery_limit_is_seen_through_the_management_api(
         plant.remove()
 
 
+@pytest.mark.thorough
+def test_a_policy_s_delivery_limit_drops_nothing_without_the_management_api(
+    rabbitmq_node, outbox_settings
+):
+    name = f"limited-{uuid4().hex[:8]}"
+    rabbitmq_node.control("set_policy", name, r"^work\..*\.dead$", '{"delivery-limit": 1}')
+    plant = Plant(rabbitmq_node.broker)
+    try:
+        outbox_settings(**plant.outbox)
+        messages = make_messages(3)
+        give_up(plant, *messages)
+        for _ in range(5):
+            assert "3 messages" in run()
+        assert ids(plant.dead_letters(3)) == [each.id for each in messages]
+    finally:
+        rabbitmq_node.control("clear_policy", name)
+        plant.remove()
+
+
+@quorum
+def test_copies_keep_the_order_and_what_rabbitmq_has_recorded(plant):
+    rejected, *others = messages = make_messages(130)
+    plant.publish(rejected)
+    channel = plant.broker.channel
+    wait_until(lambda: plant.broker.count(plant.queue), "it is there")
+    channel.basic_reject(channel.basic_get(plant.queue)[0].delivery_tag, requeue=False)
+    plant.wait_for_dead(1)
+    give_up(plant, *others)
+    plant.wait_for_dead(130)
+    seen = []
+
+    def note(letter):
+        seen.append((letter.id, letter.topic, letter.reason, letter.queue, letter.given_up_at))
+        return Decision.KEEP
+
+    for _ in range(4):
+        assert dead_letters().visit(plant.dead_letter_queue, note, most=2).total == 130
+    assert seen == seen[:2] * 4
+    run("--requeue", "--id", str(rejected.id))
+    [(properties, _)] = plant.broker.take(plant.queue)
+    assert properties.headers["x-outbox-routing-key"] == rejected.topic
+    assert sorted(ids(plant.dead_letters(129))) == sorted(each.id for each in messages[1:])
+
+
 @quorum
 def test_a_quorum_queue_without_a_limit_of_its_own_has_one_from_rabbitmq_4_on(plant):
     """Seen on 4.3: a letter that came with the count of its work queue was gone after one look."""
