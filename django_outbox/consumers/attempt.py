@@ -119,6 +119,8 @@ class Attempt:
     """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
 
     on_error: OnError | None = None
+    is_of_worker = False
+    """Whether a worker makes the attempt, and can therefore keep a dead letter."""
     claim_only_chance: Callable[[], object] | None = None
     """Stores the start of an only chance that no lease records, and raises if it is not the first."""
     has_used_only_chance = False
@@ -228,11 +230,15 @@ class Attempt:
         if consumer.keeps_inbox:
             returned = consumer.handler(message)
             return returned if isinstance(returned, Processed) else Processed.HANDLED
-        is_delivery = self.lease is not None
+        refuses_clashes = self.is_of_worker or self.lease is not None
         if consumer.mode is Mode.SEEN:
-            return apply_unless_seen(consumer, message, is_delivery=is_delivery)
+            return apply_unless_seen(consumer, message, refuses_clashes=refuses_clashes)
         [processed] = apply_once(
-            consumer, [message], Effect(), before_commit=self.before_commit, is_delivery=is_delivery
+            consumer,
+            [message],
+            Effect(),
+            before_commit=self.before_commit,
+            refuses_clashes=refuses_clashes,
         )
         return processed
 

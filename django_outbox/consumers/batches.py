@@ -77,7 +77,7 @@ def deliver_batch(
         stop_at_dead=stop_at_dead,
         before_commit=before_commit,
         on_error=on_error,
-        is_delivery=any(lease is not None for lease in leases),
+        refuses_clashes=True,
     )
     dispositions = []
     for position, result in enumerate(results):
@@ -96,7 +96,7 @@ def process_batch(
     stop_at_dead: bool = False,
     before_commit: BeforeCommit | None = None,
     on_error: OnError | None = None,
-    is_delivery: bool = False,
+    refuses_clashes: bool = False,
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
@@ -122,7 +122,7 @@ def process_batch(
             INBOX_LOCK_TIMEOUT,
             before_commit,
             on_error,
-            is_delivery,
+            refuses_clashes,
         )
         batch.outage = hold
         batch.process_in_tenant(group)
@@ -160,7 +160,7 @@ class _Batch:
     lock_timeout: float
     before_commit: BeforeCommit | None
     on_error: OnError | None
-    is_delivery: bool
+    refuses_clashes: bool
     results: dict[int, Result] = field(default_factory=dict)
     is_over: bool = False
     """Whether processing has stopped, because later messages must wait for a failed one."""
@@ -292,7 +292,7 @@ class _Batch:
                 Effect(is_read=True),
                 self.lock_timeout,
                 before_commit=self.before_commit,
-                is_delivery=self.is_delivery,
+                refuses_clashes=self.refuses_clashes,
             )
             work.processed = list(outcomes)
         return outcomes

@@ -47,13 +47,13 @@ def apply_once(
     max_wait: float = INBOX_LOCK_TIMEOUT,
     *,
     before_commit: BeforeCommit | None = None,
-    is_delivery: bool = False,
+    refuses_clashes: bool = False,
 ) -> list[Processed]:
     """Record the messages in the inbox and handle the new ones, in one transaction.
 
     Return the outcome of each message. ``max_wait`` is the seconds to wait for another worker.
     ``before_commit`` runs last in the transaction. With it, ``DatabaseSource.ack_in_transaction()``
-    marks the delivery as done. With ``is_delivery``, a duplicate must have the recorded topic.
+    marks the delivery as done. With ``refuses_clashes``, a duplicate must have the recorded topic.
     """
     __traceback_hide__ = True
     work = _InboxTransaction(consumer, messages, max_wait, before_commit)
@@ -62,7 +62,7 @@ def apply_once(
     while True:  # retrying_conflicts suppresses a deadlock, and the transaction is repeated.
         with work.retrying_conflicts, work.transaction():
             has_new = work.record_in_inbox()
-            if is_delivery:
+            if refuses_clashes:
                 work.refuse_clashes()
             if has_new:
                 with work.guarding_handler(effect) as handler:
@@ -175,13 +175,13 @@ def apply_without_transaction(consumer: Consumer, message: Message, effect: Effe
         return call.invoke(handler)
 
 
-def apply_unless_seen(consumer: Consumer, message: Message, *, is_delivery: bool) -> Processed:
+def apply_unless_seen(consumer: Consumer, message: Message, *, refuses_clashes: bool) -> Processed:
     """Handle the message without a transaction unless the inbox has it, and then record it."""
     alias = inbox_alias(consumer)
     name = inbox_name(consumer)
     seen = inbox_for(alias, Mode.SEEN)
     if seen.contains(name, message):
-        if is_delivery:
+        if refuses_clashes:
             refuse_clashes(consumer, [message])
         return Processed.DUPLICATE
     apply_without_transaction(consumer, message, Effect())

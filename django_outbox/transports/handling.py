@@ -507,6 +507,7 @@ class Handlers:
             else:
                 attempt = first.attempt_of(consumer, ack)
                 attempt.on_error = self.on_error
+                attempt.is_of_worker = True
                 if start := first.start_records.get(consumer):
                     attempt.claim_only_chance = start.claim
                 decided = [own_context().run(attempt.execute)]

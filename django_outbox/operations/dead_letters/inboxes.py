@@ -196,7 +196,7 @@ class Inboxes:
         return recall(None, messages, self._now, is_kept=is_kept)
 
     def _combined(self, letter: DeadLetter, message: Message, answers: set[Memory]) -> Memory:
-        if self._is_stored and letter.cause == Cause.ID_CLASH:  # They have handled the other event.
+        if letter.cause == Cause.ID_CLASH:  # They have handled the other event.
             answers = answers - {Memory.HANDLED}
         if answers != {Memory.HANDLED}:
             return Memory.FORGOTTEN if Memory.FORGOTTEN in answers else Memory.UNHANDLED

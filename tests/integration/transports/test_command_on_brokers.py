@@ -135,6 +135,20 @@ def test_a_queue_that_would_lose_the_order_is_refused_until_it_needs_none(plant,
     assert booked() == [0]
 
 
+@pytest.mark.slow
+def test_another_event_with_a_handled_id_is_a_dead_letter(plant):
+    consumer("#", name="ledger")(book)
+    first = numbered(0)
+    for event in (first, first, replace(first, topic="order.paid")):
+        plant.publish(event)
+    consume(plant.queue, "--once")
+    call_command("outbox_dead_letters", "--requeue", "--all", stdout=StringIO())
+    consume(plant.queue, "--once")
+    [(properties, _)] = plant.dead_letters(1)
+    assert properties.headers["x-outbox-cause"] == "id_clash"
+    assert booked() == [0]
+
+
 def test_max_messages_far_below_the_smallest_prefetch_is_refused(plant):
     consumer("#", name="ledger", batch=100)(print)
     with pytest.raises(CommandError, match=r"--max-messages.* 50"):
