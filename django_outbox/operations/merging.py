@@ -60,6 +60,7 @@ from django_outbox.models import (
     ProcessedMessage,
     StoredFailure,
 )
+from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.sequences import merge_consumer
@@ -378,6 +379,7 @@ def _move_inbox(name: str, consumer: Consumer, message_ids: Sequence[UUID] | Non
         (ProcessedMessage, scoped, ("message_id",)),
         (ExternalCall, plain, ("message_id", "name")),
         (StoredFailure, plain, ("message_id",)),
+        (DeadLetterPlace, scoped, ("message_id",)),
     ]
     for model, (gone, kept), key in tables:
         for alias in {inbox, alias_for(model)}:

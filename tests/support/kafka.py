@@ -190,6 +190,7 @@ class Group:
         backend = "django_outbox.publishers.kafka.KafkaPublisher"
         return {
             "PUBLISHERS": {"default": {"BACKEND": backend, **self.settings}},
+            "ROUTES": [("#", {"on_dead": "pass"})],
             "CONSUMERS": {"BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1},
         }
 

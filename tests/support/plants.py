@@ -51,7 +51,9 @@ class Plant:
     @property
     def outbox(self) -> dict[str, Any]:
         """``settings.OUTBOX`` for what consumes here: retries come quickly."""
+        is_ordered = self.topology.queues[0].is_ordered
         return {
+            **({"ROUTES": [("#", {"on_dead": "pass"})]} if is_ordered else {}),
             "TOPOLOGY": self.settings,
             "CONSUMERS": {"BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1},
             "PUBLISHERS": {

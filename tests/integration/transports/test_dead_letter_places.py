@@ -18,6 +18,8 @@ from tests.support.plants import Plant, reason_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
+DEFAULT_ROUTES = {"ROUTES": [("#", {})]}
+
 
 @pytest.fixture(autouse=True)
 def brisk(monkeypatch):
@@ -37,7 +39,7 @@ def partition(rabbitmq, outbox_settings):
     made.send = lambda body, properties, key: rabbitmq.channel.basic_publish(
         entrance, key, body, properties
     )
-    outbox_settings(**made.outbox)
+    outbox_settings(**made.outbox | DEFAULT_ROUTES)
     yield made
     made.remove()
 
@@ -197,7 +199,7 @@ def test_later_events_wait_on_kafka(failing, outbox_settings):
     kafka = FaultyCluster()
     group = Group(kafka, partitions=1)
     group.settings["CONFIG"] = {"session.timeout.ms": 3000, "heartbeat.interval.ms": 200}
-    outbox_settings(**group.outbox)
+    outbox_settings(**group.outbox | DEFAULT_ROUTES)
     try:
         consume(group, event(0), event(1), event(2, "other"))
         assert booked() == [2]
@@ -208,3 +210,13 @@ def test_later_events_wait_on_kafka(failing, outbox_settings):
     finally:
         del group._producer  # It would go on connecting.
         kafka.stop()
+
+
+@pytest.mark.full
+def test_one_requeue_runs_many_waiting_events_after_a_listing(partition, failing):
+    consume(partition, *map(event, range(230)))
+    run("outbox_dead_letters")
+    failing.clear()
+    requeue()
+    consume(partition)
+    assert booked() == list(range(230))
