@@ -239,7 +239,11 @@ class RabbitMQDeadLetters:
     def _go_through(
         self, queue: str, decide: Callable[[DeadLetter], Decision], number: int, visit: Visit
     ) -> None:
-        is_renewing = False
+        # A quorum queue takes the portions back in any order, and a partition's dead letters need theirs.
+        is_renewing = number > _PORTION and any(
+            each.dead_letter_queue == queue and each.promises_order and each.has_delivery_limit
+            for each in self._topology.queues
+        )
         with (
             closing(_Portions(self._connection, queue)) as reading,
             closing(self._publisher()) as publisher,
