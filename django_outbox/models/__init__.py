@@ -36,6 +36,7 @@ from django_outbox.models.operations import (
 from django_outbox.models.outbox import (
     CapturedMessage,
     IsBlocked,
+    KeySecret,
     MessageKey,
     MessageKeyQuerySet,
     OutboxMessage,
@@ -102,6 +103,7 @@ __all__ = [
     "HistoryInterval",
     "IsBlocked",
     "JobTurn",
+    "KeySecret",
     "KnownQueue",
     "MessageKey",
     "MessageKeyQuerySet",

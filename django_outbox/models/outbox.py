@@ -417,6 +417,24 @@ class MessageKey(models.Model):
         return self.digest
 
 
+class KeySecret(models.Model):
+    """The secret of the hashes in ``MessageKey``. There is at most one row. See producer/key_secret.py."""
+
+    ID = 1
+
+    id = models.SmallIntegerField(primary_key=True)
+    # A hash of the secret, by which a process recognises its own without decrypting this one.
+    fingerprint = models.CharField(max_length=32)
+    secret = models.JSONField()
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.fingerprint
+
+
 class UnsentEvent(models.Model):
     """Records that a relay has published an event, but not to one of the publishers in its ``routed_to``.
 

@@ -18,18 +18,17 @@ sent.
 
 from __future__ import annotations
 
+import hmac
 import json
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.conf import settings
 from django.db import NotSupportedError
 from django.db.models import F, QuerySet
-from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
@@ -54,10 +53,9 @@ from django_outbox.models import Delivery, MessageKey, OutboxMessage, Status
 from django_outbox.producer.placement import database_to_change, named
 from django_outbox.producer.withdrawing import withdraw
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
+lazy from django_outbox.producer.key_secret import key_secrets
 
 __all__ = ["cancel"]
-
-_SALT: Final = "django_outbox.message_key"
 
 _NOT_ON_MONGODB = (
     "An outbox on MongoDB supports neither cancel() nor keys, because MongoDB has no row locks. Let"
@@ -169,7 +167,7 @@ def _cancel_own(database: Database, message_id: UUID) -> Cancellation:
 
 def _cancel_by_key(database: Database, name: str) -> Cancellation:
     __traceback_hide__ = True
-    digests = _digests(name)
+    digests = _digests(database, name)
     stored = _find_key(database, digests)
     if stored is None or stored.message_id is None:
         return Cancellation.NOT_FOUND
@@ -349,16 +347,15 @@ def _due_no_later(
     return row._replace(available_at=min(wanted, due), delay=timedelta(0))
 
 
-def _digests(name: str) -> list[str]:
+def _digests(database: Database, name: str) -> list[str]:
     """Return the hashes under which the name of a ``Replace`` or ``Unique`` key may be stored.
 
-    The first hash uses ``SECRET_KEY``, and the others use ``SECRET_KEY_FALLBACKS``.
+    A new key is stored under the first.
     """
     __traceback_hide__ = True
-    value = json.dumps([scope_of(sharing_tenant(OutboxMessage)), name])
-    secrets = dict.fromkeys([settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS])
+    value = json.dumps([scope_of(sharing_tenant(OutboxMessage)), name]).encode()
     return [
-        salted_hmac(_SALT, value, secret, algorithm="sha256").hexdigest()[:32] for secret in secrets
+        hmac.digest(secret, value, "sha256")[:16].hex() for secret in key_secrets(database.alias)
     ]
 
 
@@ -378,7 +375,7 @@ def _lock_key(database: Database, name: str) -> MessageKey:
     The row's ``used_at`` is the current time.
     """
     __traceback_hide__ = True
-    digest, *older = _digests(name)
+    digest, *older = _digests(database, name)
     names_target = database.connection.features.supports_update_conflicts_with_target
     now: Any = DatabaseNow()
     _keys(database).bulk_create(

@@ -121,6 +121,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.externalcall.original_id",
         "django_outbox.historyinterval",
         "django_outbox.jobturn",
+        "django_outbox.keysecret",
         "django_outbox.knownqueue",
         "django_outbox.messagekey",
         "django_outbox.outage",

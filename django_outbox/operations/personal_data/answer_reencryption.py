@@ -1,4 +1,4 @@
-"""Let ``outbox_keys`` and ``outbox_reencrypt`` process dead letters and tracebacks.
+"""Let ``outbox_keys`` and ``outbox_reencrypt`` process dead letters, tracebacks and the keys' secret.
 
 Encrypted rows are always counted and re-encrypted. Plaintext rows are encrypted if the project has
 a keyring. ``JsonColumnSource`` does the same for the JSON columns of other parts.
@@ -29,6 +29,7 @@ from django_outbox.encryption.scanning.locations import databases_with
 from django_outbox.foundation.orm.tables import all_rows
 from django_outbox.models import (
     DeadLetterStatus,
+    KeySecret,
     StoredDeadLetter,
     StoredFailure,
 )
@@ -50,6 +51,7 @@ from django_outbox.operations.personal_data.tokens import (
     renewed,
 )
 from django_outbox.parts import has_keyring
+lazy from django_outbox.producer.key_secret import encrypted_secret, secret_in
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.
@@ -293,6 +295,28 @@ class TracebackSource(JsonColumnSource):
         return {"traceback": encrypted_traceback(row, self.read(row))}
 
 
+class KeySecretSource(JsonColumnSource):
+    """Lets the key management commands process the secret of ``Replace`` and ``Unique`` keys."""
+
+    model = KeySecret
+    column = "secret"
+    finished = Q()
+
+    @staticmethod
+    def read(row: Any) -> Any:
+        """Return the secret, decrypted if necessary."""
+        return secret_in(row)
+
+    def is_on(self) -> bool:
+        """Return whether the secret should be encrypted, which it is if the project has a keyring."""
+        return has_keyring()
+
+    def encrypted(self, row: Any) -> dict[str, Any]:
+        """Encrypt the secret with the current key, and return the new value of ``secret``."""
+        return {"secret": encrypted_secret(self.read(row))}
+
+
 def sources() -> dict[str, Source]:
-    """Return the columns of dead letters and tracebacks for key rotation, by name."""
-    return {source.name: source for source in (DeadLetterSource(), TracebackSource())}
+    """Return the columns of this module for key rotation, by name."""
+    found = (DeadLetterSource(), TracebackSource(), KeySecretSource())
+    return {source.name: source for source in found}

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from io import StringIO
 
 import pytest
+from django.core.management import call_command
 from django.db import NotSupportedError, connection, transaction
-from django.test.utils import CaptureQueriesContext
+from django.test.utils import CaptureQueriesContext, override_settings
+from django.utils.crypto import salted_hmac
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue
 from django_outbox.exceptions import InvalidKey
-from django_outbox.models import OutboxMessage
+from django_outbox.models import KeySecret, MessageKey, OutboxMessage
 from django_outbox.signals import message_enqueued
 from django_outbox.testing import Outbox
-from tests.support.databases import on_mongodb
+from tests.support.databases import on_every_database, on_mongodb
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -59,6 +62,49 @@ def test_keys_survive_a_rotation_of_the_secret_key(settings):
     assert cancel(key="b")
     settings.SECRET_KEY_FALLBACKS = []
     assert put(Unique("a")).key_outcome is KeyOutcome.DROPPED
+
+
+@on_every_database
+@pytest.mark.parametrize("has_keyring", [True, False])
+def test_keys_survive_a_new_secret_key_without_a_fallback(settings, has_keyring):
+    if not has_keyring:
+        settings.OUTBOX_ENCRYPTION = {}
+    first, _, _ = put(Unique("a")), put(Replace("b")), put(Unique("c"))
+    assert ("$encrypted" in KeySecret.objects.get().secret) is has_keyring
+    former, settings.SECRET_KEY = settings.SECRET_KEY, "another"
+    assert put(Unique("a")).message_id == first.message_id
+    assert put(Replace("b")).key_outcome is KeyOutcome.REPLACED
+    assert cancel(key="c")
+    latest = put(Replace("b"))
+    settings.SECRET_KEY = former  # A process that has not been restarted yet.
+    assert put(Unique("b")).message_id == latest.message_id
+
+
+@pytest.mark.parametrize("secret", ["the fallback", "the current one"])
+def test_the_keys_that_earlier_releases_have_stored_are_found(settings, secret):
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "the current one", ["the fallback"]
+    for name in "ab":  # The first call stores the secret.
+        row = put(None)
+        digest = salted_hmac(
+            "django_outbox.message_key", f'[null, "{name}"]', secret, algorithm="sha256"
+        )
+        MessageKey.objects.create(
+            digest=digest.hexdigest()[:32],
+            message_id=row.message_id,
+            waiting_since=row.created_at,
+            used_at=row.created_at,
+        )
+        assert cancel(key=name)
+
+
+@on_every_database
+def test_a_later_keyring_encrypts_the_secret_of_the_keys(settings):
+    with override_settings(OUTBOX_ENCRYPTION={}):
+        put(Unique("a"))
+    call_command("outbox_reencrypt", "django_outbox.keysecret", stdout=StringIO())
+    assert "$encrypted" in KeySecret.objects.get().secret
+    settings.SECRET_KEY = "another"
+    assert cancel(key="a")
 
 
 def test_message_enqueued_is_not_sent_for_a_message_that_unique_drops():

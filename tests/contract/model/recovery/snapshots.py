@@ -11,7 +11,7 @@ from tests.testapp.models import LedgerEntry
 
 #: Tables that only record what has happened. They are put back, but do not distinguish two states.
 _RECORDS = re.compile(
-    "audit|storedfailure|history|process$|jobturn|announcedlane|queueprogress|ledgerentry"
+    "audit|storedfailure|history|process$|jobturn|announcedlane|queueprogress|keysecret|ledgerentry"
 )
 #: Columns that differ between two runs of the same sequence.
 _BY_CHANCE = {"id", "destination_id", "size", "digest", "fingerprint", "content"}
