@@ -3,6 +3,9 @@
 A key belongs to the user. A client that is not a user is known only by its traits. If those
 change, it may be another client or the same one with a renewed token, so an equal request is refused.
 The same holds between a guest and a user, because a client can log in or out between two attempts.
+
+A client without credentials proves with its random key that it has sent the first attempt. If others
+could choose the same key, the client's address counts as a further trait.
 """
 
 from __future__ import annotations
@@ -19,12 +22,19 @@ from django.conf import settings
 from django.db.models import Model
 from django.http import HttpRequest, HttpResponse
 
-from django_outbox.idempotency.traits import address_of, credentials_among, traits_of
+from django_outbox.idempotency.traits import (
+    address_of,
+    client_address,
+    credentials_among,
+    traits_of,
+)
 from django_outbox.tenants import current_tenant, scope_of
 
 _ANYBODY = "anybody"
 #: Unlike a token, an API key is not renewed between two attempts.
 _API_KEY = re.compile(r"[\w-]*api-?key\b", re.IGNORECASE)
+#: A UUID, or an unbroken run of letters and digits that is as long as a random token.
+_RANDOM_KEY = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-z]{20}", re.IGNORECASE)
 
 
 class Digests(NamedTuple):
@@ -70,7 +80,7 @@ class Owner:
         __traceback_hide__ = True
         cookies = {name: morsel.value for name, morsel in response.cookies.items()}
         auth = getattr(self._request, "auth", None)
-        return self._digest(_credentials(traits_of(self._request, cookies), auth))
+        return self._digest(self._guest_scope(traits_of(self._request, cookies), auth))
 
     def user_digest(self) -> str | None:
         """Return the digest for the user of a refused request, if the authentication has found one."""
@@ -97,7 +107,7 @@ class Owner:
             own = self._digest(user + _application_of(request))
             return Digests(own, self._early, is_early_own, content, anybody)
         auth = getattr(request, "auth", None)
-        scope = _name_of(auth) or _credentials(traits, auth)
+        scope = _name_of(auth) or self._guest_scope(traits, auth)
         return Digests(
             own=self._digest(scope),
             early=self._early,
@@ -106,6 +116,12 @@ class Owner:
             anybody=anybody,
             is_guest=True,
         )
+
+    def _guest_scope(self, traits: dict[str, str], auth: object) -> str:
+        __traceback_hide__ = True
+        if not (auth or credentials_among(traits) or _RANDOM_KEY.search(self._key)):
+            traits = {**traits, "client address": client_address(self._request)}
+        return _credentials(traits, auth)
 
     def _content_digest(self, fingerprint: str) -> str:
         __traceback_hide__ = True

@@ -68,6 +68,13 @@ def credentials_among(traits: dict[str, str]) -> list[str]:
     return list(filter(_CREDENTIAL.search, traits))
 
 
+def client_address(request: HttpRequest) -> str:
+    """Return the client's address, without those of proxies, which can change between attempts."""
+    meta = request.META
+    addresses = meta.get("HTTP_X_FORWARDED_FOR") or meta.get("HTTP_X_REAL_IP")
+    return str(addresses or meta.get("REMOTE_ADDR", "")).partition(",")[0].strip()
+
+
 def address_of(request: HttpRequest) -> str:
     """Return where the request comes from, according to the web server and the proxies."""
     names = ("REMOTE_ADDR", "HTTP_X_FORWARDED_FOR", "HTTP_X_REAL_IP", "HTTP_FORWARDED")

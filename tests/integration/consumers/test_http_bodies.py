@@ -62,7 +62,8 @@ def asgi(method, body, content_type, key):
     headers = {"content-type": content_type, "content-length": str(len(body))}
     headers |= {"idempotency-key": key} if key else {}
     encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
-    return ASGIRequest({"method": method, "path": "/", "headers": encoded}, BytesIO(body))
+    scope = {"method": method, "path": "/", "headers": encoded, "client": ["127.0.0.1", 1]}
+    return ASGIRequest(scope, BytesIO(body))
 
 
 def read_form(request):

@@ -208,6 +208,20 @@ def test_who_gets_which_response(view):
     assert outcome(tea, post(view, "c", item="coffee", Authorization="machine 2")) == "own"
 
 
+@pytest.mark.parametrize("view", ["plain", "rest"])
+@pytest.mark.parametrize("headers", [{}, {"X-App-Version": "3"}])
+def test_guests_at_two_addresses_do_not_share_a_key_that_is_not_random(view, headers):
+    def send(key, address, item="tea", proxy="10.0.0.1"):
+        forwarded = {"X-Forwarded-For": f"{address}, {proxy}"}
+        return post(view, key, Client(REMOTE_ADDR=proxy), item, **headers, **forwarded)
+
+    assert outcome(send("1", "192.0.2.1"), send("1", "192.0.2.2")) == "other_client"
+    assert outcome(send("2", "192.0.2.1"), send("2", "192.0.2.2", "coffee")) == "own"
+    assert outcome(send("3", "192.0.2.1"), send("3", "192.0.2.1", proxy="10.0.0.2")) == "replayed"
+    for key in (str(uuid4()), uuid4().hex):
+        assert outcome(send(key, "192.0.2.1"), send(key, "192.0.2.2")) == "replayed"
+
+
 def logged_in(name):
     client = Client()
     client.force_login(get_user_model().objects.get(username=name))
@@ -505,9 +519,10 @@ def test_a_reservation_from_before_the_upgrade_holds_until_its_lease_ends(view):
 @on_postgresql_and_mysql
 @pytest.mark.parametrize("view", ["plain", "rest"])
 def test_a_view_is_rolled_back_if_another_response_was_stored_meanwhile(view):
-    hooks.in_view = lambda: Worker(store_as_before, view, "key", "anybody").result()
-    assert post(view, "key").status_code == 409
-    assert post(view, "key").content == b"before"
+    key = str(uuid4())
+    hooks.in_view = lambda: Worker(store_as_before, view, key, "anybody").result()
+    assert post(view, key).status_code == 409
+    assert post(view, key).content == b"before"
     assert committed()[0] == 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from io import BytesIO, StringIO
+from uuid import uuid4
 
 import pytest
 from django.core import checks
@@ -103,7 +104,7 @@ def test_old_and_new_rows_are_replayed_and_old_ones_can_be_encrypted(database, s
 @pytest.mark.slow
 @on_every_database
 def test_a_rotation_covers_them_even_after_the_settings_are_turned_off(database, seal, rings):
-    replays = [answer("first"), answer("second")]
+    replays = [answer(str(uuid4())), answer(str(uuid4()))]
     seal(False)
     rings([entry("b"), entry("a", "retired")])
     with pytest.raises(StillInUse, match=r"storedresponse\.headers 2.*externalcall\.outcome 2"):
