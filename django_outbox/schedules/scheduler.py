@@ -74,8 +74,6 @@ class Scheduler:
         self._alias = alias
         self._wakes_at = -inf
         """The monotonic time of the next check."""
-        self._failed: dict[tuple[str, str | None], int] = {}
-        """For each schedule and tenant, the latest occurrence that could not be built or was refused."""
         self._stop: StopFlag | None = None
 
     def is_needed(self) -> bool:
@@ -207,17 +205,12 @@ class Scheduler:
     ) -> None:
         """Enqueue one tenant's occurrences in their order.
 
-        One that fails again must not block the schedule, so the later ones are then tried too. It is
-        given up only if one of them succeeds. If all fail, all of them run once the error is fixed.
+        If one fails, the later ones wait for it, and all of them run once the error is fixed.
         """
         declared = attempt.declared
-        key = (declared.name, tenant)
         for second in seconds:
             if self._is_stopping:
                 return
-            has_failed = second <= self._failed.get(key, 0)
-            if tenant in attempt.failures and has_failed and second != seconds[-1]:
-                continue
             try:
                 outcome = attempt.store.enqueue_due(declared, second, tenant, since=since)
             except MessageInProgress:
@@ -226,19 +219,11 @@ class Scheduler:
             except (Exception, SystemExit) as error:  # The project's code may raise anything.
                 # The error may come from another database, so it is recorded even if it is transient.
                 refresh_all()
-                if tenant not in attempt.failures:
-                    attempt.failures[tenant] = report_failure(declared, tenant, error)
-                if is_transient(error):
-                    attempt.is_busy = True
-                    return
-                self._failed[key] = max(second, self._failed.get(key, 0))
-                if not attempt.is_retry:
-                    return
-            else:
-                _log(declared, second, tenant, outcome)
-                attempt.has_enqueued |= outcome == "enqueued"
-                # What has failed before is dropped now, perhaps by another relay.
-                attempt.failures.pop(tenant, None)
+                attempt.failures[tenant] = report_failure(declared, tenant, error)
+                attempt.is_busy |= is_transient(error)
+                return
+            _log(declared, second, tenant, outcome)
+            attempt.has_enqueued |= outcome == "enqueued"
 
 
 def _occurrences(

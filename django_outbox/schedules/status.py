@@ -162,7 +162,10 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
     elif seen.error:
         code, level = "schedule_failing", Level.ERROR if is_overdue else Level.WARNING
         summary = _("The schedule '%s' cannot be enqueued.") % seen.name
-        advice = _("Fix the error. The relays keep trying, and will enqueue what was missed.")
+        advice = _(
+            "Fix the error. The relays keep trying, and will enqueue what was missed. To drop the"
+            " waiting occurrences instead, pause and resume the schedule."
+        )
     elif seen.overdue is not None and is_overdue:
         code, level = "schedule_overdue", Level.ERROR
         words = {"name": seen.name, "time": in_words(seen.overdue)}
@@ -185,8 +188,8 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
         words = {"name": seen.name, "times": _in_words(seen.gaps)}
         summary = _("These occurrences of the schedule '%(name)s' did not run: %(times)s.") % words
         advice = _(
-            "Only the latest %d missed occurrences are enqueued, and one that keeps failing is dropped"
-            " when a later one succeeds. If their work is still needed, enqueue it yourself."
+            "Only the latest %d missed occurrences are enqueued. If the work of the others is still"
+            " needed, enqueue it yourself."
         )
         advice %= MOST_MISSED
     else:

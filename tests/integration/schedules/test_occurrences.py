@@ -346,30 +346,27 @@ def test_a_missed_occurrence_that_fails_once_is_not_lost():
     assert enqueued() == times("10:00", "11:00", "12:00")
 
 
-def test_occurrences_that_keep_failing_do_not_block_the_schedule_and_are_recorded():
-    tick(event=failing_at(times("10:00", "11:00")))
-    Process().check("09:30", "10:00", "11:00", "12:00")
-    assert enqueued() == times("12:00")
-    assert gaps() == [times("10:00", "11:00")]
-    assert Schedule.objects.get().last_error == ""
-
-
 @on_every_database_and_mongodb
-def test_each_gap_is_recorded_whichever_relay_causes_it():
-    broken = times("10:00", "12:00", "14:00")
-    overtaking = []
+def test_later_occurrences_wait_for_one_that_keeps_failing():
+    broken = times("11:00")
+    tick(event=failing_at(broken))
+    relay = Process().check("09:30", "10:00", "11:00", "12:00", "13:00")
+    assert enqueued() == times("10:00")
+    assert Schedule.objects.get(name="tick").last_error
+    broken.clear()
+    relay.check("13:01")
+    assert enqueued() == times("10:00", "11:00", "12:00", "13:00")
+    assert gaps() == []
 
-    def build(scheduled_for):
-        if scheduled_for == at("11:00") and overtaking:
-            overtaking.pop().check("13:00")
-        return failing_at(broken)(scheduled_for)
 
-    tick(event=build)
-    relay = Process().check("09:30", "15:00")
-    overtaking.append(Process())
-    relay.check("15:01")
-    assert enqueued() == times("11:00", "13:00", "15:00")
-    assert gaps() == [[each, each] for each in broken]
+def test_an_operator_drops_an_occurrence_that_keeps_failing_with_a_pause():
+    tick(event=failing_at(times("10:00")))
+    relay = Process().check("09:30", "10:00")
+    pause(schedule_named("tick"), **OPERATOR)
+    with mock.patch("django_outbox.schedules.store.read_clock", return_value=at("10:30")):
+        resume(schedule_named("tick"), **OPERATOR)
+    relay.check("11:00")
+    assert enqueued() == times("11:00")
 
 
 def test_what_a_failing_schedule_has_missed_is_recorded_if_its_timing_changes():
@@ -451,7 +448,9 @@ def test_a_failing_tenant_neither_blocks_nor_repeats_the_others(names):
     ]
 
 
-def test_a_gap_belongs_to_the_tenant_that_has_it(names):
+def test_a_gap_belongs_to_the_tenant_that_has_it(names, monkeypatch):
+    monkeypatch.setattr("django_outbox.schedules.scheduler.MOST_MISSED", 1)
+
     def build(scheduled_for):
         assert (current_tenant(), scheduled_for) != ("acme", at("10:00"))
         return Event("clock.ticked", {})
