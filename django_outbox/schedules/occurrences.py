@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import fields
 from datetime import datetime, timedelta
 from functools import partial
+from hashlib import sha256
+from types import FunctionType
 from typing import Any
 from uuid import UUID
 
@@ -24,7 +26,7 @@ from django_outbox.models import (
     TaskRun,
 )
 from django_outbox.producer import Event, enqueue
-from django_outbox.schedules.registry import DeclaredSchedule
+from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 
 
 def prepare(
@@ -49,6 +51,33 @@ def prepare(
 def is_built(declared: DeclaredSchedule) -> bool:
     """Return whether a function builds the schedule's event for each occurrence."""
     return callable(declared.event) and not isinstance(declared.event, type)
+
+
+def work_name(declared: DeclaredSchedule) -> str | None:
+    """Return a name for what the schedule enqueues and when, which a rename does not change.
+
+    Return None if it would not tell this schedule from another one. It begins with a character that no
+    schedule's name has.
+    """
+    own = _described(declared)
+    if own is None or [_described(each) for each in all_schedules()].count(own) > 1:
+        return None
+    return "#" + sha256(own.encode()).hexdigest()[:32]
+
+
+def _described(declared: DeclaredSchedule) -> str | None:
+    __traceback_hide__ = True
+    work = declared.event
+    if declared.task is not None:
+        task = declared.task
+        work = [getattr(task, name, None) for name in ("module_path", "backend", "queue_name")]
+    elif isinstance(work, Event):
+        work = [getattr(work, each.name) for each in fields(work)]
+    elif is_built(declared):
+        if not isinstance(work, FunctionType) or "<" in work.__qualname__:
+            return None  # Many lambdas and closures have the same name.
+        work = [work.__module__, work.__qualname__]
+    return ascii([work, declared.args, declared.kwargs, declared.timing_key, declared.per_tenant])
 
 
 def as_event(given: Any) -> Event:

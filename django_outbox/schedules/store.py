@@ -5,6 +5,9 @@ the code defines a schedule, and one row stores only its progress. The row is ne
 time only grows, so neither retention nor a clock that is set back repeats anything. After a clock
 has jumped forward and was corrected, a schedule waits for the time that it has already handled.
 
+Old and new relays can have one schedule under two names. So an occurrence also advances a row that is
+named after the schedule's work and timing, and is enqueued only if it is the first to do so.
+
 A message id that is derived from the name and the time would stop protecting when the message is
 pruned. Enqueuing the next occurrence in advance would freeze the old arguments, keep a removed
 schedule running, and not work with Debezium. An elected leader may run old code, and its failover
@@ -23,7 +26,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
@@ -38,7 +41,7 @@ from django_outbox.databases import (
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
-from django_outbox.schedules.occurrences import is_unfinished, prepare
+from django_outbox.schedules.occurrences import is_unfinished, prepare, work_name
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import current_tenant, in_served_outbox, sharing_tenant
@@ -48,6 +51,8 @@ from django_outbox.tenants import current_tenant, in_served_outbox, sharing_tena
 REMOVED_AFTER: Final = timedelta(hours=1)
 #: The most gaps that one row of a schedule keeps.
 _MOST_GAPS: Final = 100
+#: Progress that is this many seconds in the future comes from a wrong clock.
+_WRONG_CLOCK: Final = 3600
 
 
 @contextmanager
@@ -169,9 +174,22 @@ class Store:
                 if previous and is_unfinished(declared, previous, self.database.alias):
                     if unchanged.update(skipped_at=DatabaseNow(), **progress):
                         return "skipped"
-                elif self._write(declared, as_datetime(second), row, unchanged, progress):
+                    continue
+                work = self._unhandled_work(declared, second, tenant)
+                if self._write(declared, as_datetime(second), row, unchanged, progress, work=work):
                     return "enqueued"
         return ""
+
+    def _unhandled_work(
+        self, declared: DeclaredSchedule, second: int, tenant: str | None
+    ) -> QuerySet[Schedule] | None:
+        """Return a queryset that has the row of the schedule's work until any name has this occurrence."""
+        name = work_name(declared)
+        if name is None:
+            return None
+        is_behind = Q(handled_until__lt=second)
+        is_wrong = Q(handled_until__gt=int(self.now()) + _WRONG_CLOCK)
+        return self.rows.filter(is_behind | is_wrong, pk=self.row(name, tenant).pk)
 
     def _progress(
         self, declared: DeclaredSchedule, row: Schedule, second: int, since: int
@@ -202,6 +220,8 @@ class Store:
         row: Schedule,
         unchanged: QuerySet[Schedule],
         progress: dict[str, Any],
+        *,
+        work: QuerySet[Schedule] | None = None,
     ) -> bool:
         __traceback_hide__ = True
         write: Callable[[], UUID | None] = prepare(declared, scheduled_for)
@@ -211,6 +231,10 @@ class Store:
             with self.database.atomic():
                 with in_served_outbox(), self.database.lock_timeout():
                     if not unchanged.update(**changes):
+                        return False
+                    if work is not None and not work.update(
+                        handled_until=progress["handled_until"]
+                    ):
                         return False
                 self.rows.filter(pk=row.pk).update(last_message_id=write())
             return True

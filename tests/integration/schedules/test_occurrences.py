@@ -13,7 +13,7 @@ from django_outbox.models import OutboxMessage, RelayProcess, Schedule, Schedule
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.schedules import schedule
+from django_outbox.schedules import registry, schedule
 from django_outbox.schedules.actions import pause, resume
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.schedules.store import Store
@@ -35,7 +35,7 @@ def relay_ran(first, last, schedules=None):
 
 
 def gaps(tenant=""):
-    found = Schedule.objects.get(tenant=tenant).gaps or ()
+    found = Schedule.objects.get(name="tick", tenant=tenant).gaps or ()
     return [[as_datetime(first), as_datetime(last)] for first, last, _dropped_at in found]
 
 
@@ -208,6 +208,49 @@ def test_old_and_new_timings_side_by_side_share_their_common_occurrences(order):
         for relay in [old, new][::order]:
             relay.check(minute)
     assert enqueued() == times("10:00", "10:20", "10:30", "10:40", "11:00")
+
+
+def clock_ticked(scheduled_for):
+    return Event("clock.ticked", {})
+
+
+@on_every_database_and_mongodb
+@pytest.mark.parametrize("event", [Event("clock.ticked", {}), clock_ticked], ids=["event", "built"])
+def test_a_renamed_schedule_runs_once_beside_its_old_name_and_after_a_rollback(event):
+    tick(event=event)
+    old = Process().check("09:30")
+    registry._declared.clear()
+    schedule("tock", event=event, every=3600)
+    new = Process().check("09:50")
+    for relay, time in (
+        (old, "10:00"),
+        (new, "10:00"),
+        (new, "11:00"),
+        (old, "11:10"),
+        (old, "12:00"),
+    ):
+        relay.check(time)
+    assert enqueued() == times("10:00", "11:00", "12:00")
+
+
+@pytest.mark.parametrize("payload", [{}, {"other": True}])
+def test_a_further_schedule_at_the_same_time_runs_too(payload):
+    tick()
+    old = Process().check("09:30")
+    schedule("tock", event=Event("clock.ticked", payload), every=3600)
+    new = Process().check("09:50")
+    old.check("10:00")
+    new.check("10:00", "11:00")
+    assert enqueued() == times("10:00", "10:00", "11:00", "11:00")
+
+
+def test_a_renamed_schedule_does_not_wait_for_the_time_of_a_wrong_clock():
+    tick()
+    Process().check("2034-01-01 09:30", "2034-01-01 10:00")
+    registry._declared.clear()
+    schedule("tock", event=Event("clock.ticked", {}), every=3600)
+    Process().check("09:30", "10:00")
+    assert enqueued()[1:] == times("10:00")
 
 
 def test_an_occurrence_of_both_timings_survives_a_deployment_at_that_time():
@@ -435,7 +478,7 @@ def test_a_failing_tenant_neither_blocks_nor_repeats_the_others(names):
 
     tick(event=build)
     relay = Process().check("09:30", "10:00", "10:01", "11:00")
-    assert "'acme'" in Schedule.objects.get(tenant="").last_error
+    assert "'acme'" in Schedule.objects.get(name="tick", tenant="").last_error
     broken.clear()
     names.append("gamma")
     relay.check("11:01")
@@ -471,7 +514,7 @@ def test_a_tenant_that_is_deleted_during_an_occurrence_is_left_out(names, monkey
     monkeypatch.setattr(Store, "recipients", lambda self, declared: ["gone", "beta"])
     Process().check("09:30", "10:00")
     assert by_tenant() == [("beta", "10:00")]
-    assert Schedule.objects.get(tenant="").last_error == ""
+    assert Schedule.objects.get(name="tick", tenant="").last_error == ""
 
 
 def test_each_tenant_waits_only_for_its_own_unfinished_occurrence(names):

@@ -66,7 +66,7 @@ def test_dropped_occurrences_are_reported_for_a_day(monkeypatch):
     Process().check("2020-01-01 00:00")
     Scheduler("default").run_due()
     assert problems() == [("schedule_missed", Level.WARNING)]
-    [(first, last, dropped_at)] = Schedule.objects.get().gaps
+    [(first, last, dropped_at)] = Schedule.objects.get(name="tick").gaps
     Schedule.objects.update(gaps=[[first, last, dropped_at - 2 * 86400]])
     assert problems() == []
 
