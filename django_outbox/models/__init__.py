@@ -14,6 +14,7 @@ from django_outbox.models.features import DATABASE_FEATURES
 from django_outbox.models.inbox import (
     AggregateCursor,
     CallState,
+    DeadLetterPlace,
     ExternalCall,
     ExternalCallQuerySet,
     ProcessedMessage,
@@ -92,6 +93,7 @@ __all__ = [
     "CapturedMessage",
     "ConsumerProcess",
     "ConsumerProcessQuerySet",
+    "DeadLetterPlace",
     "DeadLetterStatus",
     "Delivery",
     "DeliveryQuerySet",

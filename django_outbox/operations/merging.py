@@ -50,6 +50,7 @@ from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.models import (
     AggregateCursor,
     CallState,
+    DeadLetterPlace,
     DeliveryQuerySet,
     Destination,
     DestinationKind,
@@ -60,7 +61,6 @@ from django_outbox.models import (
     ProcessedMessage,
     StoredFailure,
 )
-from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.operations.sequences import merge_consumer

@@ -43,6 +43,7 @@ from django_outbox.messages.routing import TASK_CONSUMERS, pattern_regex
 from django_outbox.models import (
     CallState,
     ConsumerProcess,
+    DeadLetterPlace,
     Delivery,
     ExternalCall,
     MessageKey,
@@ -57,7 +58,6 @@ from django_outbox.models import (
     TaskRun,
     UnsentEvent,
 )
-from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.operations.inbox_retention import (

@@ -30,6 +30,7 @@ from django_outbox.messages import Message
 from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     AggregateCursor,
+    DeadLetterPlace,
     Delivery,
     DestinationKind,
     OutboxMessage,
@@ -39,7 +40,6 @@ from django_outbox.models import (
     SentSeries,
     Status,
 )
-from django_outbox.models.inbox import DeadLetterPlace
 from django_outbox.operations.audit import audited
 from django_outbox.tenants import (
     TENANT_HEADER,

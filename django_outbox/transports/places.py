@@ -29,7 +29,7 @@ from django_outbox.databases.errors import describe_error
 from django_outbox.foundation.orm.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Ordering, Route
-from django_outbox.models.inbox import DeadLetterPlace
+from django_outbox.models import DeadLetterPlace
 from django_outbox.tenants import UnknownTenant, in_tenant_of, tenant_of
 from django_outbox.transports.base import Source, SourceUnavailable
 from django_outbox.transports.handling import Decoded

@@ -52,6 +52,10 @@ TABLES: Final = {
         "Requeue or discard them with outbox_dead_letters.",
         Q(status="dead"),
     ),
+    "django_outbox.deadletterplace": Needed(
+        "places of a broker's dead letters",
+        "Requeue or discard those dead letters with outbox_dead_letters, and let outbox_consume finish.",
+    ),
     # The row of a pause that has ended stays for as long as its messages may still be parked.
     "django_outbox.pause": Needed(
         "pauses",

@@ -10,7 +10,7 @@ from django.db import OperationalError
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models.inbox import DeadLetterPlace
+from django_outbox.models import DeadLetterPlace
 from django_outbox.transports import places
 from tests.support.deliveries import book, booked
 from tests.support.messages import received

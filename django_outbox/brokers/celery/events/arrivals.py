@@ -1,8 +1,4 @@
-"""Read a broker's message as an event that the durable inbox can store.
-
-Rows that release 0.10.0 has stored for a CloudEvent without its content type have the header
-``outbox-unlabelled``, which nothing reads.
-"""
+"""Read a broker's message as an event that the durable inbox can store."""
 
 from __future__ import annotations
 
