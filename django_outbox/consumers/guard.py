@@ -56,7 +56,7 @@ _LEFT_OPEN: Final = (
 )
 _CLOSED: Final = (
     "the handler closed its connection to the database {!r} inside a transaction."
-    " Remove calls such as close_old_connections()"
+    ' Remove calls such as close_old_connections(), or give the consumer mode="seen"'
 )
 
 
