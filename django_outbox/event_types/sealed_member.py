@@ -71,43 +71,36 @@ class SealedMember(Placeholder):
 
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
+        advice = self._advice()
+        if self.source in ("/", outbox_settings().source):
+            advice += " If this project has sent the event, register its event type again."
+        raise UnknownKey(advice, kid=self.kid)
+
+    def _advice(self) -> str:
         from django_outbox.encryption.conf import place_of_topic_keys, topic_keys
         from django_outbox.encryption.jwe import member_subject_key, needs_other_bytes
-        from django_outbox.event_types.registry import latest_version
 
-        if self.source in ("/", outbox_settings().source) and not latest_version(self.topic):
-            raise UnknownKey(
-                f"has encrypted a field of {self.topic}, which has no event type here. If this project"
-                " sent the event, register its event type again. Otherwise ask the sender to run"
-                f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME, and"
-                f" add the output to {place_of_topic_keys(self.topic)}.",
-                kid=self.kid,
-            )
         if member_subject_key(self[WRAPPER]) is not None:
-            raise UnknownKey(
+            return (
                 f"is the key of a person in {self.source!r}, and cannot be exported. Ask that"
-                f' service to declare {self.topic} with encrypt_with="topic".',
-                kid=self.kid,
+                f' service to declare {self.topic} with encrypt_with="topic".'
             )
         if needs_other_bytes(self[WRAPPER], self.topic, topic_keys(self.topic)):
-            raise UnknownKey(
+            return (
                 f"differs from the key with this id that {self.source!r} has used. Ask that service to"
                 f" run manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME,"
-                f" and replace the key in {place_of_topic_keys(self.topic)} with the output.",
-                kid=self.kid,
+                f" and replace the key in {place_of_topic_keys(self.topic)} with the output."
             )
         if any(key.kid == self.kid for key in topic_keys(self.topic)):
-            raise UnknownKey(
+            return (
                 f"has not decrypted a field from {self.source!r}. If your event type of {self.topic}"
                 " does not mark the field with x-gdpr-sensitive, mark it. Otherwise the field is"
-                " damaged, or was copied from another event.",
-                kid=self.kid,
+                " damaged, or was copied from another event."
             )
-        raise UnknownKey(
+        return (
             f"belongs to {self.source!r} and is missing here. Ask that service to run"
             f" manage.py outbox_keys export --topic {self.topic} --kid {self.kid} --for NAME, and add"
-            f" the output to {place_of_topic_keys(self.topic)}.",
-            kid=self.kid,
+            f" the output to {place_of_topic_keys(self.topic)}."
         )
 
 
