@@ -18,6 +18,6 @@ class ExactJSONEncoder(DjangoJSONEncoder):
         __traceback_hide__ = True
         text = super().default(o)
         if isinstance(o, datetime | time) and o.microsecond % 1000:
-            seconds, _, rest = text.partition(".")
-            return f"{seconds}.{o.microsecond:06}{rest[3:]}"
+            exact = o.isoformat()
+            return exact.removesuffix("+00:00") + "Z" if text.endswith("Z") else exact
         return text
