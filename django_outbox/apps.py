@@ -257,7 +257,6 @@ def _connect_erasure() -> None:
     from django_outbox.encryption import erasure, hooks
 
     erasure.registered_places.add_finder(on_use("encryption.erasure.outbox.messages.places"))
-    erasure.registered_places.add_finder(on_use("encryption.erasure.outbox.copies.places"))
     erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.unreached.unreached"))
     hooks.sources.add_finder(_leftover_sources)
     hooks.event_guards.add(on_use("encryption.erasure.outbox.order.wait_for_announcements"))

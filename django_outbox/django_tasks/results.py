@@ -26,7 +26,6 @@ from django_outbox.django_tasks.deliveries import (
     first_run,
 )
 from django_outbox.encryption.conf import keyring
-from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import (
@@ -53,10 +52,7 @@ def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
     except ValueError:
         raise framework.no_result(result_id) from None
     with serving_message(message_id):
-        try:
-            return _find_result(message_id, result_id, framework)
-        except SubjectErased:
-            raise framework.no_result(result_id) from None
+        return _find_result(message_id, result_id, framework)
 
 
 def _find_result(message_id: UUID, result_id: str, framework: Framework) -> TaskResult[..., Any]:

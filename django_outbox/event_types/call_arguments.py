@@ -14,7 +14,7 @@ from django_outbox.event_types.registry import latest_version
 from django_outbox.messages import Message, read_json
 
 #: It is stored, so it must not change.
-ARGUMENT: Final = "$argument"
+_FIELD: Final = "$argument"
 
 
 def is_call(topic: str, source: str | None, consumer: str | None) -> bool:
@@ -24,9 +24,7 @@ def is_call(topic: str, source: str | None, consumer: str | None) -> bool:
 
 def is_encrypted_argument(payload: Any) -> bool:
     """Return whether the payload is a result of ``encrypted_argument()``."""
-    return (
-        isinstance(payload, dict) and payload.keys() == {ARGUMENT} and is_wrapper(payload[ARGUMENT])
-    )
+    return isinstance(payload, dict) and payload.keys() == {_FIELD} and is_wrapper(payload[_FIELD])
 
 
 def encrypted_argument(text: str, topic: str, event_id: str, using: str) -> dict[str, Any]:
@@ -38,9 +36,9 @@ def encrypted_argument(text: str, topic: str, event_id: str, using: str) -> dict
 
     verify_for_writing(keyring(), using)
     token = seal_member_as_receiver(
-        text, keyring=keyring(), topic=topic, message_id=event_id, pointer=f"/{ARGUMENT}"
+        text, keyring=keyring(), topic=topic, message_id=event_id, pointer=f"/{_FIELD}"
     )
-    return {ARGUMENT: wrap(token)}
+    return {_FIELD: wrap(token)}
 
 
 def with_decrypted_argument(message: Message) -> Message:
@@ -49,7 +47,7 @@ def with_decrypted_argument(message: Message) -> Message:
     :raises EncryptionError: If the argument cannot be decrypted.
     """
     __traceback_hide__ = True
-    if not message.is_received or f'"{ARGUMENT}"' not in message.body:
+    if not message.is_received or f'"{_FIELD}"' not in message.body:
         return message
     payload = read_json(message.body)
     if not is_encrypted_argument(payload):
@@ -58,10 +56,10 @@ def with_decrypted_argument(message: Message) -> Message:
     from django_outbox.encryption.jwe import open_member
 
     text = open_member(
-        payload[ARGUMENT][WRAPPER],
+        payload[_FIELD][WRAPPER],
         keyring=keyring(),
         topic=message.topic,
         message_id=message.canonical_event_id,
-        pointer=f"/{ARGUMENT}",
+        pointer=f"/{_FIELD}",
     )
     return replace(message, body=text)

@@ -43,7 +43,7 @@ from django_outbox.exceptions import (
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.text import shortened
-from django_outbox.idempotency.sealing import outcome_binding, with_erased
+from django_outbox.idempotency.sealing import outcome_binding
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
 from django_outbox.models.encrypted_json import ENCRYPTED, token_in, verify_key
@@ -362,7 +362,7 @@ class _CallReservation:
             verify_key(self.alias)
         found = self._reserve(can_look_up=look_up is not None)
         if found and found.state == CallState.SUCCEEDED:
-            return with_erased(outcome_in(found))
+            return outcome_in(found)
         if found and found.state != CallState.FAILED:  # The outcome is unknown.
             if look_up is None:
                 raise OutcomeUnknown(_TOOK_EFFECT if self.took_effect else "")

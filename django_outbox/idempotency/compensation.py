@@ -41,7 +41,6 @@ from django_outbox.idempotency.calls import (
     same_key_again,
     stored_id,
 )
-from django_outbox.idempotency.sealing import with_erased
 from django_outbox.messages import Message, event_identity, original_id
 from django_outbox.models import CallState, Delivery, ExternalCall, OutboxMessage, Status
 from django_outbox.tenants import current_tenant, scope_of, scoped_id
@@ -141,7 +140,7 @@ def _outcome_of(call: ExternalCall, look_up: LookUp | None) -> Found | NotMade:
     if call.state == CallState.FAILED:
         return NOT_MADE
     if call.state == CallState.SUCCEEDED:
-        return Found(with_erased(outcome_in(call)))
+        return Found(outcome_in(call))
     unchanged = ExternalCall.objects.using(call._state.db).filter(
         pk=call.pk, attempts=call.attempts
     )

@@ -28,7 +28,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.foundation.logs import forget_frames
 from django_outbox.idempotency.frameworks import Answered
 from django_outbox.idempotency.owners import Owner, sender_range
-from django_outbox.idempotency.sealing import ERASED, encrypted_response, response_in
+from django_outbox.idempotency.sealing import encrypted_response, response_in
 from django_outbox.models import StoredResponse
 from django_outbox.models.encrypted_json import verify_key
 from django_outbox.parts import should_encrypt
@@ -234,9 +234,6 @@ class Reservation:
 def _replay(found: StoredResponse) -> HttpResponse:
     __traceback_hide__ = True
     headers, body = response_in(found)
-    if headers == ERASED:
-        detail = "This request has been handled, but its response had data of an erased person."
-        return problem(HTTPStatus.GONE, "erased", detail)
     replay = HttpResponse(body, status=found.status_code, headers=headers)
     if "Content-Type" not in headers:
         del replay["Content-Type"]

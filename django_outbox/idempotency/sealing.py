@@ -7,29 +7,10 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
-from django_outbox.encryption.subjects import Erased
 from django_outbox.models.encrypted_json import Binding, token_in
-
-#: What an erasure stores in place of a response's headers, or of a value in an outcome.
-ERASED: Final[dict[str, Any]] = {"$erased": True}
-
-
-def with_erased(outcome: Any) -> Any:
-    """Return a stored outcome with ``Erased`` in place of the values that an erasure has removed."""
-    __traceback_hide__ = True
-    holder = [outcome]
-    waiting: list[Any] = [holder]  # An outcome may be nested too deeply for recursion.
-    while waiting:
-        parent = waiting.pop()
-        for key in parent if isinstance(parent, dict) else range(len(parent)):
-            if parent[key] == ERASED:
-                parent[key] = Erased()
-            elif isinstance(parent[key], dict | list):
-                waiting.append(parent[key])
-    return holder[0]
 
 
 def response_binding(key_digest: str) -> Binding:

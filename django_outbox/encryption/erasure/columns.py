@@ -204,15 +204,10 @@ def _locked(rows: QuerySet[Any]) -> QuerySet[Any]:
     return rows.select_for_update(no_key=no_key)
 
 
-def texts_of(person: Person, *, only_unique: bool = False) -> Iterator[str]:
-    """Yield the person's readable values in text fields, including those of history tables.
-
-    With ``only_unique``, skip the fields in which another row may have the same value.
-    """
+def texts_of(person: Person) -> Iterator[str]:
+    """Yield the person's readable values in text fields, including those of history tables."""
     __traceback_hide__ = True
     for field in _fields_for(person):
-        if only_unique and not (field.blind_index and field.blind_index.unique):
-            continue
         if not isinstance(field, CharField | TextField):
             continue
         values = _of(_values(field, person), _Owner.PERSON, _Owner.ORPHAN)

@@ -81,9 +81,9 @@ _ALWAYS_UNREACHED: dict[str, str | Promise] = {
 
 
 def _places() -> list[Place]:
-    """Return every store of personal data. Those that search for the values come first."""
+    """Return every store of personal data. The admin's log and mail need the values, so are first."""
     by_name: dict[str, Place] = {"columns": Columns(), **registered_places.by_name()}
-    names = sorted(by_name, key=lambda name: name not in ("mail", "copies"))
+    names = sorted(by_name, key=lambda name: name != "mail")
     return [AdminLog(), *(by_name[name] for name in names)]
 
 

@@ -14,8 +14,6 @@ from django_outbox.encryption.subjects import Subject
 found_addresses: ContextVar[dict[tuple[str, Subject], set[str]]] = ContextVar(
     "django_outbox_erasure_addresses"
 )
-#: The copies of a person's values that the running erasure has found, for the same reason.
-found_copies: ContextVar[dict[Person, Any]] = ContextVar("django_outbox_erasure_copies")
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from django.core.files.storage import InMemoryStorage
 
 from django_outbox.encryption import addresses, compat, conf
 from django_outbox.encryption.erasure import ids, journal
-from django_outbox.encryption.erasure.places import found_addresses, found_copies
+from django_outbox.encryption.erasure.places import found_addresses
 from django_outbox.encryption.erasure.undone import undone
 from django_outbox.encryption.exceptions import InvalidSubject, JournalError, SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
@@ -67,12 +67,7 @@ conf.on_change.append(_lost_by_tenant_and_alias.clear)
 @contextmanager
 def erasing() -> Iterator[None]:
     """Mark the block as an erasure. Its receivers get erased values as blanks, even in a handler."""
-    with (
-        set_to(is_erasing, True),
-        set_to(found_addresses, {}),
-        set_to(found_copies, {}),
-        erased_as_blank(),
-    ):
+    with set_to(is_erasing, True), set_to(found_addresses, {}), erased_as_blank():
         yield
 
 

@@ -116,7 +116,7 @@ def test_the_first_erasure_of_a_process_includes_the_outbox(project: Project) ->
     )
     assert erased == {"shop.Entry.name": 1}
     assert "headers and ids" in not_reached
-    assert places == ["outbox", "dead letters", "copies"]
+    assert places == ["outbox", "dead letters"]
 
 
 def test_persons_keys_are_read_and_counted_after_the_subject_was_removed(project: Project) -> None:

@@ -85,7 +85,7 @@ def places() -> dict[str, Place]:
     if outbox_settings().routes.of_kind(Kind.MAIL).routes:
         from django_outbox.encryption.erasure.outbox.mail import Mail
 
-        found["mail"] = Mail(personal_texts)
+        found["mail"] = Mail(_personal_texts)
     return found
 
 
@@ -128,7 +128,7 @@ class Messages:
 
 def _exported(message: OutboxMessage) -> dict[str, Any]:
     __traceback_hide__ = True
-    payload, place = deepcopy(message.payload), (message.topic, bound_id(message))
+    payload, place = deepcopy(message.payload), (message.topic, _bound_id(message))
     own = [each for each in find_encrypted_fields(payload) if not is_foreign(each, *place)]
     names = ["message_id", "topic", "schema_version", "status", "created_at", "headers"]
     if message.kind == Kind.RECEIVED:
@@ -143,11 +143,11 @@ def _exported(message: OutboxMessage) -> dict[str, Any]:
     return {**{name: getattr(message, name) for name in names}, "payload": payload}
 
 
-def personal_texts(person: Person) -> Iterator[str]:
+def _personal_texts(person: Person) -> Iterator[str]:
     """Yield the readable personal fields of the person's messages that are texts."""
     __traceback_hide__ = True
     for message in _messages_of(person):
-        place = message.topic, bound_id(message)
+        place = message.topic, _bound_id(message)
         for member in find_personal_fields(message.topic, [message.payload]):
             try:
                 if is_wrapper(member.value):
@@ -168,7 +168,7 @@ def _texts_in(value: Any) -> Iterator[str]:
             yield from _texts_in(item)
 
 
-def bound_id(message: OutboxMessage) -> UUID | str:
+def _bound_id(message: OutboxMessage) -> UUID | str:
     """Return the id for which the message's fields are encrypted."""
     if message.kind == Kind.RECEIVED:
         return as_received(message).canonical_event_id
@@ -205,7 +205,7 @@ def _is_about(person: Person, message: OutboxMessage, *, is_shared: bool) -> boo
     return bool(person.key_ids & _key_ids(message)) or (
         person.is_current
         and _subject_of(message) == person.subject
-        and (not is_shared or has_tenant_of(person, message))
+        and (not is_shared or _has_tenant_of(person, message))
     )
 
 
@@ -223,7 +223,7 @@ def _key_ids(message: OutboxMessage) -> set[str]:
     return set(filter(None, map(member_subject_key, tokens)))
 
 
-def has_tenant_of(person: Person, message: OutboxMessage) -> bool:
+def _has_tenant_of(person: Person, message: OutboxMessage) -> bool:
     """Return whether the message is of the person's tenant, and not of another with that name."""
     name = _tenant_of(message)
     if is_retired_name(person.tenant, name):
@@ -282,7 +282,7 @@ def _mark_erased(message: OutboxMessage, members: list[Member], using: str) -> N
     ring = keyring()
     verify_for_writing(ring, using)
     for member in members:
-        place = member.binding(message.topic, bound_id(message))
+        place = member.binding(message.topic, _bound_id(message))
         member.replace(wrap(erased_member(keyring=ring, **place)))
 
 

@@ -51,12 +51,12 @@ def unreached() -> dict[str, str | Promise]:
         )
     if _has(OutboxMessage, outbox, kind=Kind.INCOMING_WEBHOOK):
         found[gettext_noop("incoming webhooks")] = gettext(
-            "Bodies that are not known to be the person's stay in the outbox until they are pruned."
+            "Their bodies stay in the outbox until they are pruned or discarded."
         )
     if parts.uses_celery() or task_backends():
         found[gettext_noop("tasks")] = gettext(
-            "Arguments and results stay in brokers and in Celery's result backend, and in the outbox"
-            " until they are pruned if they are not known to be the person's."
+            "The arguments and results of tasks stay in the outbox, in brokers and in result stores until"
+            " they are deleted there, even if they are encrypted."
         )
     if has_dead_letters:
         found[gettext_noop("unreadable dead letters")] = gettext(
@@ -70,8 +70,8 @@ def unreached() -> dict[str, str | Promise]:
         )
     if any(_has(model, alias_for(model)) for model in (StoredResponse, ExternalCall)):
         found[gettext_noop("stored responses")] = gettext(
-            "Stored HTTP responses and the outcomes of once_outside() stay until they are pruned if they"
-            " are not known to be the person's."
+            "Stored HTTP responses and the outcomes of once_outside() stay until they are pruned, even"
+            " if they are encrypted."
         )
     if apps.is_installed("django_outbox.webhooks"):
         found[gettext_noop("webhook responses")] = gettext(
