@@ -18,6 +18,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.utils.encoding import force_bytes
 
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.foundation.orm.inserting import insert_missing
 from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.foundation.orm.transactions import on_commit
@@ -27,6 +28,10 @@ from django_outbox.parts import has_keyring
 from django_outbox.tenants import current_tenant
 
 _SALT: Final = b"django_outbox.message_key"
+_ADVICE: Final = (
+    "SECRET_KEY has changed, so message keys need the secret in the table django_outbox_keysecret. Add the"
+    " former value to SECRET_KEY_FALLBACKS. In a copy of another site's database, delete that table's row."
+)
 _BINDING: Final = Binding("django_outbox.keysecret.secret", str(KeySecret.ID))
 
 
@@ -46,7 +51,11 @@ def key_secrets(alias: str) -> list[bytes]:
         tenant = current_tenant()
         on_commit(lambda: _store(alias, tenant, own[0]), using=alias, robust=True)
         return list(by_fingerprint.values())
-    first = by_fingerprint.pop(row.fingerprint, None) or secret_in(row)
+    try:
+        first = by_fingerprint.pop(row.fingerprint, None) or secret_in(row)
+    except EncryptionError as error:
+        error.add_note(_ADVICE)
+        raise
     return [first, *by_fingerprint.values()]
 
 

@@ -29,7 +29,7 @@ def require_broker(connection: Any) -> None:
     """Raise kombu's ``OperationalError`` if the broker is down. A pooled connection may not know that yet."""
     __traceback_hide__ = True
     with copy_of(connection) as fresh:
-        fresh.ensure_connection(max_retries=1, interval_start=0)
+        fresh.ensure_connection(max_retries=max(1, len(fresh.alt)), interval_start=0)
 
 
 def copy_of(connection: Any) -> Any:

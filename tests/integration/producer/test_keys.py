@@ -12,6 +12,7 @@ from django.test.utils import CaptureQueriesContext, override_settings
 from django.utils.crypto import salted_hmac
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import InvalidKey
 from django_outbox.models import KeySecret, MessageKey, OutboxMessage
 from django_outbox.signals import message_enqueued
@@ -78,6 +79,16 @@ def test_keys_survive_a_new_secret_key_without_a_fallback(settings, has_keyring)
     latest = put(Replace("b"))
     settings.SECRET_KEY = former  # A process that has not been restarted yet.
     assert put(Unique("b")).message_id == latest.message_id
+
+
+def test_a_copy_of_the_database_without_its_keys_is_told_what_to_do(settings):
+    put(Unique("a"))
+    settings.SECRET_KEY = "staging"
+    settings.OUTBOX_ENCRYPTION = {}
+    with pytest.raises(EncryptionError, match="delete that table's row"):
+        put(Unique("b"))
+    KeySecret.objects.all().delete()
+    assert put(Unique("b")).key_outcome is KeyOutcome.NEW
 
 
 @pytest.mark.parametrize("secret", ["the fallback", "the current one"])
