@@ -70,7 +70,8 @@ class _Tags(models.CharField):
     """The type of an index's column, which refuses to be compared with a plaintext value."""
 
     def get_lookup(self, lookup_name: str) -> Any:
-        if lookup_name in ("iexact", "contains", "icontains"):  # They do not prepare their value.
+        # These do not prepare their value. startswith stays, because it finds the tags of a key.
+        if lookup_name.endswith(("iexact", "contains", "endswith", "regex", "istartswith")):
             raise FieldError(_HOLDS_HASHES)
         return super().get_lookup(lookup_name)
 

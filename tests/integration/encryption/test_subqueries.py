@@ -259,7 +259,7 @@ def test_the_tags_of_different_columns_are_not_compared(query):
 
 
 @pytest.mark.parametrize(
-    "lookup", [{"tax_id_index": "1"}, {"tax_id_index__in": ["1"]}, {"tax_id_index__icontains": "1"}]
+    "lookup", [{"tax_id_index": "1"}, {"tax_id_index__in": ["1"]}, {"tax_id_index__endswith": "1"}]
 )
 def test_tags_are_not_compared_with_a_plaintext_value(lookup):
     with pytest.raises(FieldError, match="holds hashes"):
