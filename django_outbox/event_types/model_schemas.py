@@ -57,6 +57,8 @@ def _with_unicode_patterns(schema: Any) -> Any:
 
 def _with_all_letters(match: re.Match[str]) -> str:
     part = match[0]
+    if part.startswith(r"[^\W"):  # This is the usual way to say "a letter".
+        return f"(?:(?![{part[4:-1]}])[{_WORD}])" if part[4:-1] else f"[{_WORD}]"
     if part.startswith("["):
         return re.sub(r"\\.", lambda escape: _WORD if escape[0] == r"\w" else escape[0], part)
     return {r"\w": f"[{_WORD}]", r"\W": f"[^{_WORD}]"}.get(part, part)

@@ -289,13 +289,13 @@ def test_an_instance_that_its_class_accepts_is_enqueued_and_handled():
     class Registered(pydantic.BaseModel):
         email: str = pydantic.Field(json_schema_extra={"format": "email"})
         url: pydantic.HttpUrl
-        name: str = pydantic.Field(pattern=r"^\w[\w .-]+$", json_schema_extra=PERSONAL)
+        name: str = pydantic.Field(pattern=r"^[^\W\d_][\w .-]+$", json_schema_extra=PERSONAL)
 
     url = "https://shop.example/list?filter[size]=m|l&q=100%"
     event = Registered(email="jörg@müller.example", url=url, name="Özil Müller")
     with transaction.atomic():
         enqueue(event)
-        for wrong in ({"email": "nobody"}, {"url": "shop"}, {"name": "a!"}):
+        for wrong in ({"email": "nobody"}, {"url": "shop"}, {"name": "a!"}, {"name": "1a"}):
             with pytest.raises(InvalidPayload):
                 enqueue(TOPIC, event.model_dump(mode="json") | wrong)
     calls = listening(Registered)
