@@ -322,45 +322,70 @@ def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **
     written = kwargs.get("update_fields")
     columns = owners.unwritten_columns(fields, [*written, "pk"]) if written else []
     # Django inserts a new instance without trying an update if its primary key has a default.
-    is_insert = kwargs.get("force_insert") or instance._meta.pk.has_default()
-    if instance._state.adding and instance.pk is not None and not (raw or is_insert):
-        _refuse_new_id_for_erased(fields, [instance], written, ["pk"], using)
+    is_insert = kwargs.get("force_insert") or (
+        instance._meta.pk.has_default() and not kwargs.get("force_update")
+    )
+    if instance._state.adding and not raw:
+        # Even then, it updates the row of a parent model.
+        updated = [f for f in fields if not is_insert or _is_in_parent(subject_column(f), instance)]
+        _refuse_new_ids(updated, [instance], written, ["pk"], using)
     write = _Write(fields, [instance], raw=raw)
     with owners.stored_ids([instance], columns, using), set_to(_write, write):
         return original(instance, raw, *args, **kwargs)
 
 
-def _refuse_new_id_for_erased(
+def _is_in_parent(column: Any, instance: Model) -> bool:
+    return column.model._meta.concrete_model is not instance._meta.concrete_model
+
+
+def _refuse_new_ids(
     fields: Sequence[Any],
     instances: Sequence[Model],
     written: Collection[str] | None,
     unique: Sequence[str],
     using: str,
 ) -> None:
-    """Raise ``SubjectErased`` if an instance that was not loaded would refill an erased person's row.
+    """Raise if an instance that was not loaded would replace the generated id in a person's row.
 
-    Such an instance has a new generated id, which is not erased. ``written`` names the fields of the
-    write, or is None for all. ``unique`` names those that identify the row.
+    Raise ``InvalidSubject`` if the old id has a key, which an erasure of the new id would miss, and
+    ``SubjectErased`` if the write would refill an erased person's row. ``written`` names the fields of
+    the write, or is None for all. ``unique`` names those that identify the row.
     """
     __traceback_hide__ = True
-    exposed = [
-        field
-        for field in filter(ids.generates_ids, fields)
-        if not ((column := subject_column(field)).primary_key or column.name in unique)
-        and (written is None or (field.name in written and column.name in written))
-    ]
     new = [each for each in instances if each._state.adding]
-    if not (exposed and new):
-        return
-    columns = list(dict.fromkeys(map(subject_column, exposed)))
-    for instance, stored in owners.overwritten_ids(new, columns, unique, using):
-        for field in exposed:
-            name = subject_column(field).attname
-            subject = subject_named(field, stored[name])
-            is_replaced = subject != subject_named(field, getattr(instance, name))
-            value = getattr(instance, field.attname)
-            if subject and is_replaced and is_for_erased(field, value, stored[name]):
-                raise subject_keys.erased_error(subject, field.seal_context)
+    exposed = defaultdict(list)
+    for field in filter(ids.generates_ids, fields) if new else ():
+        column = subject_column(field)
+        is_written = written is None or column.name in written
+        if is_written and not (column.primary_key or column.name in unique):
+            exposed[column].append(field)
+    for column, of_column in exposed.items():
+        if _is_in_parent(column, new[0]):
+            found = owners.ids_in_parent(new, column, using)
+        else:
+            found = owners.overwritten_ids(new, [column], unique, using)
+        replaced = {}
+        for instance, stored in found:
+            old = stored[column.attname]
+            for field in of_column:
+                subject = subject_named(field, old)
+                if not subject or subject == subject_named(
+                    field, getattr(instance, column.attname)
+                ):
+                    continue
+                replaced[subject] = field
+                is_written = written is None or field.name in written
+                if is_written and is_for_erased(field, getattr(instance, field.attname), old):
+                    raise subject_keys.erased_error(subject, field.seal_context)
+        keys = subject_keys.current_rows(replaced, subject_keys.keys_alias()) if replaced else {}
+        for subject, key in keys.items():
+            if key.wrapped:
+                raise InvalidSubject(
+                    f"an instance that was not loaded would replace {column.name!r} in an existing row,"
+                    f" so erasing this {subject.kind} would miss their key. Load the row first, or pass"
+                    f" update_fields without {column.name!r}.",
+                    place=replaced[subject].seal_context,
+                )
 
 
 def _clean_fields(original: Any, instance: Model, exclude: Any = None) -> None:
@@ -420,7 +445,7 @@ def _bulk_create(
         return write(objs)
     unique = options["unique_fields"] = list(options.get("unique_fields") or ())
     written = options["update_fields"] = list(options["update_fields"])
-    _refuse_new_id_for_erased(fields, objs, written, unique, using)
+    _refuse_new_ids(fields, objs, written, unique, using)
     if not (columns := owners.unwritten_columns(fields, [*written, *unique])):
         return write(objs)
     with transaction.atomic(using=using, savepoint=False):
@@ -438,13 +463,13 @@ def _bulk_update(
     __traceback_hide__ = True
     owned = subject_fields_of(queryset.model)
     if owned and fields:
-        fields = list(fields)
+        objs, fields = list(objs), list(fields)
+        _refuse_new_ids(owned, objs, fields, ["pk"], _database_of(queryset))
         owned = [each for each in owned if each.name in fields]
     if not (owned and fields):
         return original(queryset, objs, fields, *args, **kwargs)
     objs, using, copies = list(objs), _database_of(queryset), []
     owners.adopt_spellings(owned, objs, using)
-    _refuse_new_id_for_erased(owned, objs, fields, ["pk"], using)
     with owners.stored_ids(objs, owners.unwritten_columns(owned, [*fields, "pk"]), using):
         # bulk_update() does not call pre_save(), so it gets copies whose values name their instance.
         for instance in objs:

@@ -107,6 +107,16 @@ def overwritten_ids(
     return _matches(type(instances[0]), wanted, columns, using)
 
 
+def ids_in_parent(
+    instances: Sequence[Model], column: Any, using: str
+) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield like ``overwritten_ids()`` for a parent model's column, whose row may have no child yet."""
+    name = column.model._meta.pk.attname
+    keys = [(each, getattr(each, name) or each.pk) for each in instances]
+    wanted = [(each, Q(pk=key)) for each, key in keys if key is not None]
+    return _matches(column.model, wanted, [column], using)
+
+
 def unique_groups(meta: Any) -> list[Sequence[str]]:
     """Return the field names of each of a model's unconditional unique constraints."""
     return [

@@ -60,13 +60,53 @@ WRITES_WITH_ID = {
 @on_every_database
 @pytest.mark.parametrize("write", WRITES_WITH_ID.values(), ids=WRITES_WITH_ID)
 def test_an_import_does_not_bring_an_erased_person_back_under_a_new_id(write):
-    ada, bob = patient("Ada"), patient("Bob")
+    ada = patient("Ada")
     erase(subject(ada))
     with pytest.raises(SubjectErased):
         write(Patient(pk=ada.pk, name="Ada"))
     assert isinstance(Patient.objects.get(uid=ada.uid).name, Erased)
-    write(Patient(pk=bob.pk, name="Robert"))
-    assert Patient.objects.get(pk=bob.pk).name == "Robert"
+
+
+WRITES_OF_ID = WRITES_WITH_ID | {
+    "only the id": lambda row: row.save(update_fields=["uid"]),
+    "bulk_update of the id": lambda row: Patient.objects.bulk_update([row], ["uid"]),
+    "upsert by a blind index": lambda row: upsert(
+        [Patient(email=Patient.objects.get().email, name=row.name, uid=row.uid)],
+        "email_index",
+        ["name", "uid"],
+    ),
+}
+
+
+@on_every_database
+@pytest.mark.parametrize("write", WRITES_OF_ID.values(), ids=WRITES_OF_ID)
+def test_an_import_does_not_separate_a_person_from_their_key(write):
+    ada = patient("Ada")
+    with pytest.raises(InvalidSubject, match="uid"):
+        write(Patient(pk=ada.pk, name="Ada L"))
+    assert Patient.objects.values_list("uid", "name").get() == (ada.uid, "Ada")
+    write(Patient(pk=ada.pk, name="Ada L", email=ada.email, uid=str(ada.uid).upper()))
+    assert owner(ada, "name") == SubjectKey.objects.get().subject == subject(ada)
+
+
+def test_an_id_can_be_replaced_in_a_loaded_row_or_if_it_has_no_key(define):
+    uid = models.UUIDField(default=uuid4)
+    name = EncryptedTextField(subject=("member", "uid"), null=True)
+    member = define("Member", uid=uid, name=name)
+    row = member(pk=member.objects.create().pk, name="Ada")
+    row.save()
+    row.uid = uuid4()
+    row.save()
+    assert owner(row, "name") == f"member:{row.uid}"
+
+
+@pytest.mark.parametrize("link", ["pk", "id", "base_ptr_id"])
+def test_a_new_child_row_does_not_replace_the_id_in_its_parent(define, link):
+    uid = models.UUIDField(default=uuid4, unique=True)
+    base = define("Base", uid=uid, name=EncryptedTextField(subject=("member", "uid")))
+    row = base.objects.create(name="Ada")
+    with pytest.raises(InvalidSubject):
+        define("Member", base)(name="Ada", **{link: row.pk}).save()
 
 
 @on_every_database
