@@ -67,6 +67,8 @@ class Replace(_Key):
 class Unique(_Key):
     """A ``key`` for ``enqueue`` that drops the new message if one of the same name is waiting.
 
+    Only a message of the same topic or task counts. If it is due later, the new one replaces it.
+
     A message is waiting until a relay first attempts to publish it. On the database transport, it
     is waiting until a consumer first starts to handle it.
 
@@ -87,7 +89,9 @@ class KeyOutcome(StrEnum):
     """What happened when a message was enqueued with a ``Replace`` or ``Unique`` key."""
 
     NEW = "new"
-    """The message was written. The key is new, or its previous message was discarded unattempted."""
+    """The message was written. The key is new, or its previous message was discarded unattempted
+    or, with ``Unique``, has another topic.
+    """
     REPLACED = "replaced"
     """The message was written, and the waiting message was cancelled."""
     DROPPED = "dropped"

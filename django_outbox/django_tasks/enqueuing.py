@@ -16,9 +16,6 @@ from django_outbox.django_tasks.compat import (
 from django_outbox.django_tasks.locks import lock_aggregate
 from django_outbox.django_tasks.options import options_for, start_options
 from django_outbox.django_tasks.results import build_result, encrypt_value, import_task
-from django_outbox.exceptions import (
-    InvalidKey,
-)
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import OutboxMessage
@@ -106,9 +103,6 @@ def enqueue_task[**P, R](
             headers=headers,
         )
         if message.key_outcome is KeyOutcome.DROPPED:
-            if not message.topic.startswith(f"{DJANGO_TASKS}."):
-                reason = f"is in use by a {message.topic!r} message. Choose another name."
-                raise InvalidKey(topic, "key", reason)
             waiting = build_result(
                 message.message_id, message.topic, message.payload, message.created_at
             )

@@ -396,7 +396,7 @@ class MessageKeyQuerySet(models.QuerySet["MessageKey"]):
 class MessageKey(models.Model):
     """Links the name of a ``Replace`` or ``Unique`` key to the latest message enqueued with it.
 
-    Only a keyed hash of the name is stored.
+    Only a keyed hash of the name is stored. Earlier messages that still wait have further rows.
     """
 
     # The primary key, because an upsert on another unique index locks gaps on MySQL.

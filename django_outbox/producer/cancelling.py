@@ -11,6 +11,10 @@ Keys have their own table, because a unique index in the outbox table would slow
 without keys, and could not span partitions. The table stores a keyed hash, because a plain hash of
 an e-mail address can be reversed by guessing.
 
+A key's row names its latest message. An earlier one can still wait, for example because it has another
+topic or is overdue. It then gets a further row, whose digest begins like the key's, and which the lock
+on the key's row covers.
+
 A claimed message cannot be cancelled. After an outage, a relay can release a message without
 knowing whether the broker received it, and ``CANCELLED`` must never be reported for one that was
 sent.
@@ -23,12 +27,12 @@ import json
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from datetime import timedelta
-from functools import partial
-from typing import Any, NamedTuple
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.db import NotSupportedError
-from django.db.models import F, QuerySet
+from django.db.models import Exists, F, OuterRef, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
@@ -39,6 +43,8 @@ from django_outbox.deliveries.destinations import misses_a_subscriber
 from django_outbox.deliveries.recovery.rules import Verb, allows
 from django_outbox.deliveries.recovery.stages import HAS_NO_ERROR, Stage, Work, stage_of
 from django_outbox.exceptions import InvalidKey
+from django_outbox.foundation.logs.safety import get_logger
+from django_outbox.foundation.orm.inserting import insert_missing
 from django_outbox.keys import (
     Cancellation,
     Key,
@@ -57,6 +63,12 @@ lazy from django_outbox.producer.key_secret import key_secrets
 
 __all__ = ["cancel"]
 
+logger = get_logger(__name__)
+
+#: How far the clocks that compute two due times may differ.
+_CLOCK_SKEW: Final = timedelta(seconds=1)
+#: In the row of an earlier message, this many decimal digits replace the end of the key's digest.
+_OWN_DIGITS: Final = 12
 _NOT_ON_MONGODB = (
     "An outbox on MongoDB supports neither cancel() nor keys, because MongoDB has no row locks. Let"
     " the consumer check whether the message still applies."
@@ -96,8 +108,8 @@ def cancel(
     :param message: The row that ``enqueue`` returned, its ``message_id``, or the ``id`` of a Django
         task's result.
     :param key: Instead of ``message``, the ``Replace`` or ``Unique`` object that was passed to
-        ``enqueue`` as ``key``, or that object's name. The latest message that was enqueued under
-        this name is cancelled.
+        ``enqueue`` as ``key``, or that object's name. All messages that wait under this name are
+        cancelled, and the result is that of the latest.
     :param using: The alias of the outbox's database, which is one of ``OUTBOX["DATABASES"]``. For an
         ``OutboxMessage``, the default is the listed database that it is in.
     :returns: ``Cancellation.CANCELLED``, which is true, or ``TOO_LATE`` or ``NOT_FOUND``, which are
@@ -171,6 +183,8 @@ def _cancel_by_key(database: Database, name: str) -> Cancellation:
     stored = _find_key(database, digests)
     if stored is None or stored.message_id is None:
         return Cancellation.NOT_FOUND
+    for earlier in filter(None, _earlier(database, stored).values_list("message_id", flat=True)):
+        cancel_message(database, earlier)
     result = cancel_message(database, stored.message_id)
     # The key outlives a message that is deleted as soon as it is published.
     return Cancellation.TOO_LATE if result is Cancellation.NOT_FOUND else result
@@ -205,7 +219,8 @@ def write_with_key(
     message that is waiting under the same key is left unchanged.
 
     ``expires_first`` returns whether a waiting message would expire before the new one. If so,
-    ``Unique`` replaces it, because otherwise neither might be sent.
+    ``Unique`` replaces it, because otherwise neither might be sent. It also replaces one that is due
+    later than the new one.
 
     Return the new message, or the waiting message if ``Unique`` dropped the new one. The result has
     its ``key_outcome`` attribute set. Return None if ``write`` did.
@@ -213,7 +228,18 @@ def write_with_key(
     __traceback_hide__ = True
     _check_key(database, row, key)
     stored = _lock_key(database, key.name)
-    outcome, waiting = _decide(database, stored, key)
+    has_other_topic = _select_topic(database, stored, row.topic)
+    waiting = None
+    if has_other_topic and isinstance(key, Unique):
+        outcome = KeyOutcome.NEW
+        _keep_as_earlier(database, stored)
+    elif _is_overdue(database, stored, key):
+        # The overdue message is not locked, because a series of transactions that lock it could
+        # keep relays from ever claiming it.
+        outcome = KeyOutcome.TOO_LATE
+        _keep_as_earlier(database, stored)
+    else:
+        outcome, waiting = _decide(database, stored, key)
     if waiting is not None and outcome is KeyOutcome.DROPPED:
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
         if expires_first is None:
@@ -221,13 +247,14 @@ def write_with_key(
         if _is_of_other_tenant(waiting):
             outcome = KeyOutcome.NEW
             waiting = None
-        elif expires_first(waiting):
+        elif expires_first(waiting) or _is_due_later(database, waiting, row, stored):
             outcome = KeyOutcome.REPLACED
             row = _due_no_later(database, row, stored, waiting)
         elif misses_a_subscriber(waiting, database.alias):
             # That subscriber would otherwise get neither message.
             outcome = KeyOutcome.TOO_LATE
             waiting = None
+            _keep_as_earlier(database, stored)
         else:
             waiting.key_outcome = KeyOutcome.DROPPED
             return waiting
@@ -238,10 +265,33 @@ def write_with_key(
         return None
     if waiting is not None:
         withdraw(database, waiting, successor=message.message_id)
+        if has_other_topic:
+            _log_shared_key(row.topic, waiting.topic)
     stored.message_id = message.message_id
     stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
     return message
+
+
+@lru_cache(maxsize=1024)
+def _log_shared_key(topic: str, replaced: str) -> None:
+    """Name the two topics once. A program may mean it, as when "offline" replaces "online"."""
+    logger.warning(
+        "A %r message has replaced a waiting %r message, because their keys have the same name. If"
+        " both should be sent, use different names. Otherwise, calling cancel(key=…) first avoids"
+        " this warning. This is logged once per process.",
+        topic,
+        replaced,
+        extra={"event": "key_shared", "topic": topic},
+    )
+
+
+def _is_due_later(
+    database: Database, waiting: OutboxMessage, row: NewMessage, stored: MessageKey
+) -> bool:
+    now = as_moment(stored.used_at, database.connection)
+    wanted = row.available_at or now + row.delay
+    return as_moment(waiting.available_at, database.connection) > max(wanted, now) + _CLOCK_SKEW
 
 
 def _task_expires_first(waiting: OutboxMessage, row: NewMessage, stored: MessageKey) -> bool:
@@ -287,10 +337,6 @@ def _decide(
     """
     if stored.message_id is None:
         return KeyOutcome.NEW, None
-    if _is_overdue(database, stored, key):
-        # The overdue message is not locked, because a series of transactions that lock it could
-        # keep relays from ever claiming it.
-        return KeyOutcome.TOO_LATE, None
     found = _find(database, stored.message_id)
     if found is None or not found.allows(Verb.CANCEL):
         return KeyOutcome.TOO_LATE, None
@@ -392,6 +438,60 @@ def _lock_key(database: Database, name: str) -> MessageKey:
             stored.waiting_since = previous.waiting_since
             stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     return stored
+
+
+# The earlier messages of a key.
+
+
+def _earlier(database: Database, stored: MessageKey) -> QuerySet[MessageKey]:
+    """Return the rows of the key's earlier messages, oldest first. Every collation sorts digits alike."""
+    start = stored.digest[:-_OWN_DIGITS]
+    bounds = (start + "0" * _OWN_DIGITS, start + "9" * _OWN_DIGITS)
+    rows = _keys(database).filter(digest__range=bounds).exclude(pk=stored.digest)
+    return rows.order_by("used_at")
+
+
+def _select_topic(database: Database, stored: MessageKey, topic: str) -> bool:
+    """Make the key name its latest message of this topic, and return whether it still names another's."""
+    if stored.message_id is None:
+        return False
+    topics = _messages(database).filter(message_id=stored.message_id).order_by()
+    latest = next(iter(topics.values_list("topic", flat=True)), None)
+    if latest == topic:
+        return False
+    of_topic = _messages(database).filter(message_id=OuterRef("message_id"), topic=topic)
+    earlier = _earlier(database, stored).filter(Exists(of_topic)).last()
+    if earlier is None:
+        return latest is not None
+    _keep_as_earlier(database, stored)
+    _keys(database).filter(pk=earlier.pk).delete()
+    stored.message_id = earlier.message_id
+    stored.waiting_since = earlier.waiting_since
+    stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    return False
+
+
+def _keep_as_earlier(database: Database, stored: MessageKey) -> None:
+    """Keep the key's latest message within its reach if that could still run, without locking it."""
+    if stored.message_id is None or not _may_run(database, stored.message_id):
+        return
+    # A busy key would otherwise collect a row for each max_wait, until its messages are pruned.
+    for old in _earlier(database, stored)[:2]:
+        if old.message_id and not _may_run(database, old.message_id):
+            old.delete()
+    digits = stored.message_id.int % 10**_OWN_DIGITS
+    row = MessageKey(
+        digest=f"{stored.digest[:-_OWN_DIGITS]}{digits:0{_OWN_DIGITS}}",
+        message_id=stored.message_id,
+        waiting_since=stored.waiting_since,
+        used_at=stored.used_at,
+    )
+    insert_missing([row], database.alias)
+
+
+def _may_run(database: Database, message_id: UUID) -> bool:
+    found = _read(_messages(database).filter(message_id=message_id).defer("headers"), lock=False)
+    return found is not None and found.needs_withdrawing
 
 
 # Finding and locking a message.

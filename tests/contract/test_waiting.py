@@ -30,9 +30,9 @@ pytestmark = [pytest.mark.slow, on_every_database, pytest.mark.usefixtures("data
 HOUR = timedelta(hours=1)
 
 
-def put(name, key=None, **options):
+def put(name, key=None, topic="invoice.changed", **options):
     with transaction.atomic():
-        return enqueue("invoice.changed", {"name": name}, key=key, **options)
+        return enqueue(topic, {"name": name}, key=key, **options)
 
 
 def pending():
@@ -132,6 +132,50 @@ def test_a_dropped_message_returns_the_waiting_one():
         put("c", Unique("K"))
     assert (second.key_outcome, second.message_id) == (KeyOutcome.DROPPED, first.message_id)
     assert pending() == ["a", "c"]
+
+
+def test_unique_drops_a_message_only_for_one_of_its_own_topic():
+    first = [put(topic, Unique("k"), topic) for topic in "abc"]
+    again = [put("again", Unique("k"), topic) for topic in "abca"]
+    assert [each.message_id for each in again] == [each.message_id for each in (*first, first[0])]
+    assert put("new b", Replace("k"), "b").key_outcome is KeyOutcome.REPLACED
+    put("other key", Unique("l"))
+    assert pending() == ["a", "c", "new b", "other key"]
+    assert cancel(key="k")
+    assert pending() == ["other key"]
+
+
+def test_replace_names_both_topics_if_it_cancels_a_message_of_another(caplog):
+    online, offline = f"online.{uuid4()}", f"offline.{uuid4()}"
+    for topic in (online, online, offline, online, offline):
+        put(topic, Replace("k"), topic)
+    assert pending() == [offline]
+    lines = [each for each in caplog.records if getattr(each, "event", "") == "key_shared"]
+    assert [each.args for each in lines] == [(offline, online), (online, offline)]
+
+
+def test_unique_does_not_make_a_message_wait_for_a_later_one(database):
+    put("tomorrow", Unique("k"), delay=24 * HOUR)
+    assert put("soon", Unique("k"), delay=HOUR).key_outcome is KeyOutcome.REPLACED
+    assert put("as soon", Unique("k"), delay=HOUR).key_outcome is KeyOutcome.DROPPED
+    assert put("now", Unique("k")).key_outcome is KeyOutcome.REPLACED
+    assert pending() == take(database) == ["now"]
+
+
+@pytest.mark.parametrize("kind", [Replace, Unique])
+def test_cancel_by_key_also_takes_overdue_messages(database, kind):
+    def put_overdue(name):
+        put(name, kind("k", max_wait=HOUR))
+        MessageKey.objects.update(waiting_since=F("waiting_since") - 2 * HOUR)
+
+    put_overdue("sent")
+    put_overdue("sent too")
+    attempt(database, Published())
+    for name in "abc":
+        put_overdue(name)
+    assert MessageKey.objects.count() == 3
+    assert cancel(key="k") is Cancellation.CANCELLED
+    assert pending() == []
 
 
 def test_a_refused_replacement_leaves_the_waiting_message():

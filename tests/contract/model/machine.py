@@ -136,8 +136,11 @@ class Outbox:
 
     def _enqueue(self, topic, aggregate=None, key=None, delay=None, expires=None):
         number, reference, family = next(self.numbers), self.reference, topic.partition(".")[0]
-        name, options = key and family, {"delay": delay} if delay else {}
-        expected = key and reference.key_outcome(name, replaces=key is Replace)
+        name, options = key and topic, {"delay": delay} if delay else {}
+        is_delayed = bool(delay) and topic != TASK
+        expected = key and reference.key_outcome(
+            name, replaces=key is Replace, is_delayed=is_delayed
+        )
         if topic == TASK:
             from django_outbox.django_tasks import enqueue_with_key, with_expiry
 

@@ -7,7 +7,6 @@ from django.db import transaction
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue
 from django_outbox.django_tasks import enqueue_with_key
-from django_outbox.exceptions import InvalidKey
 from tests.integration.django_tasks import tasks
 from tests.support.journeys import relay_all
 from tests.support.tasks import IMMEDIATE
@@ -51,8 +50,7 @@ def test_only_the_replacement_runs_and_may_have_an_argument_named_key():
 def test_a_task_is_not_dropped_in_favour_of_an_event():
     with transaction.atomic():
         enqueue("invoice.changed", {}, key=Unique("k"))
-    with pytest.raises(InvalidKey):
-        enqueue_with_key(tasks.book, Unique("k"), "first")
+    assert enqueue_with_key(tasks.book, Unique("k"), "first").outcome is KeyOutcome.NEW
 
 
 def test_the_immediate_backend_ignores_the_key(settings):
