@@ -48,8 +48,10 @@ class IdempotencyPolicy:
     """Whether a request without an ``Idempotency-Key`` header is rejected with status 400. If
     false, the view handles it in a transaction, and nothing is stored.
     """
-    methods: Collection[str] = ("POST", "PATCH")
-    """The HTTP methods to protect. By default, methods that are already idempotent are left out."""
+    methods: Collection[str] | None = None
+    """The HTTP methods to protect. By default, these are POST and PATCH, and also PUT and DELETE if
+    the request has a key.
+    """
     expires: timedelta = timedelta(hours=24)
     """How long the stored response is replayed. After this time, the key counts as unused."""
     lease: timedelta = timedelta(minutes=1)
@@ -70,7 +72,7 @@ class IdempotencyPolicy:
     """Additional response headers to store and replay. ``Set-Cookie`` is not allowed."""
     scope: Callable[[HttpRequest], str] | None = None
     """A function that returns the owner of the request's key as a string, after the authentication.
-    By default, the owner is the user.
+    By default, the owner is the user, and a key that was used at another host name is refused.
     """
     using: str = DEFAULT_DB_ALIAS
     """The database that the view writes to, on which its transaction is opened. While a tenant is
@@ -82,7 +84,7 @@ class IdempotencyPolicy:
             raise ImproperlyConfiguredOutbox(f"@idempotent_request({option}=…): {advice}")
 
     def _problems(self) -> Iterator[tuple[str, str]]:
-        if isinstance(self.methods, str) or not all(name.isupper() for name in self.methods):
+        if isinstance(self.methods, str) or not all(name.isupper() for name in self.methods or ()):
             yield "methods", 'must be a list of uppercase HTTP methods, such as ["POST", "PATCH"].'
         for option in ("expires", "lease"):
             if getattr(self, option) <= timedelta(0):
@@ -339,7 +341,13 @@ def _reserved_in(request: HttpRequest) -> set[str]:
 
 def _is_exempt(request: HttpRequest, policy: IdempotencyPolicy) -> bool:
     # One decorated view may call another, as partial_update() calls update(). The outer decorator covers both.
-    return request.method not in policy.methods or policy.using in _reserved_in(request)
+    if policy.using in _reserved_in(request):
+        return True
+    if policy.methods is not None:
+        return request.method not in policy.methods
+    if request.method in ("PUT", "DELETE"):
+        return HEADER not in request.headers
+    return request.method not in ("POST", "PATCH")
 
 
 def _has_atomic_requests(alias: str) -> bool:

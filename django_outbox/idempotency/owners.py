@@ -19,8 +19,10 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.conf import settings
+from django.core.exceptions import DisallowedHost
 from django.db.models import Model
 from django.http import HttpRequest, HttpResponse
+from django.http.request import split_domain_port
 
 from django_outbox.idempotency.traits import (
     address_of,
@@ -31,6 +33,7 @@ from django_outbox.idempotency.traits import (
 from django_outbox.tenants import current_tenant, scope_of
 
 _ANYBODY = "anybody"
+_ADDRESS = re.compile(r"[0-9.]+|\[.*\]")
 #: Unlike a token, an API key is not renewed between two attempts.
 _API_KEY = re.compile(r"[\w-]*api-?key\b", re.IGNORECASE)
 #: A UUID, or an unbroken run of letters and digits that is as long as a random token.
@@ -74,6 +77,21 @@ class Owner:
         host = self._request.headers.get("Host")
         digest = self._digest(f"sender {fingerprint} {json.dumps([self._traits, address, host])}")
         return f"{self._content_digest(fingerprint)[:32]}{int(digest, 16) % 10**32:032}"
+
+    def bound_to_host(self, fingerprint: str) -> str:
+        """Return the fingerprint for this host name, which may select the data.
+
+        It is unchanged if a scope decides that, or if the host is an address, as a proxy may send.
+        The host is not in the key's digest, because a retry at an alias would then run the view again.
+        """
+        __traceback_hide__ = True
+        try:
+            name, _port = split_domain_port(self._request.get_host())
+        except DisallowedHost, KeyError:  # The request may also have no host at all.
+            return fingerprint
+        if self._scope or _ADDRESS.fullmatch(name):
+            return fingerprint
+        return hashlib.sha256(f"{fingerprint} {name}".encode()).hexdigest()
 
     def digest_after(self, response: HttpResponse) -> str:
         """Return the digest that a client without a name has once it has the response's cookies."""

@@ -75,6 +75,9 @@ class Reservation:
         self._rows = StoredResponse.objects.using(alias)
         self._owner = owner
         self._fingerprint = fingerprint
+        self._at_host = owner.bound_to_host(fingerprint)
+        self._equal = (fingerprint, self._at_host)
+        """The fingerprints of this request's earlier attempts. The first is valid for any host."""
         self._sender = owner.sender_digest(fingerprint)
         self._has_checks = has_checks
         self._encrypts = should_encrypt(outbox_settings().seal_responses)
@@ -99,7 +102,7 @@ class Reservation:
             pointer, _body = response_in(found[digests.content])
             if pointer.get("client") == digests.own:  # It has the cookies of the first response.
                 earlier = self._rows.filter(_IS_VALID, key_digest=pointer["response"]).first()
-        if earlier is not None and earlier.fingerprint != self._fingerprint:
+        if earlier is not None and earlier.fingerprint not in self._equal:
             detail = f"This {HEADER} was used for another request. Use a new one."
             self._refuse(problem(HTTPStatus.UNPROCESSABLE_ENTITY, "reused", detail))
         if earlier is not None:
@@ -128,7 +131,7 @@ class Reservation:
     def _may_be_first_attempt(self, row: StoredResponse) -> bool:
         """Return whether another owner's row may be that of this client's earlier attempt."""
         digests = self._digests
-        if row.fingerprint != self._fingerprint:
+        if row.fingerprint not in self._equal:
             return False
         if row.key_digest == digests.content:
             pointer, _body = response_in(row)
@@ -149,7 +152,7 @@ class Reservation:
         The first attempt may itself have used up a quota or replaced the client's token.
         """
         __traceback_hide__ = True
-        rows = self._rows.filter(_IS_VALID, fingerprint=self._fingerprint).exclude(status_code=None)
+        rows = self._rows.filter(_IS_VALID, fingerprint__in=self._equal).exclude(status_code=None)
         digest = self._owner.user_digest()
         try:
             with transaction.atomic(using=rows.db):
@@ -198,7 +201,7 @@ class Reservation:
         rows = [
             StoredResponse(
                 key_digest=digest,
-                fingerprint=self._fingerprint,
+                fingerprint=self._at_host if digest == digests.own else self._fingerprint,
                 method=self._method,
                 status_code=status,
                 expires_at=DatabaseNow() + expires,

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import gzip
+import hmac
 import threading
 from collections.abc import Iterator
 from datetime import timedelta
@@ -211,17 +212,60 @@ def test_the_same_key_at_another_address_is_another_request(database):
     assert booked() == 2
 
 
-@pytest.mark.parametrize("method", ["get", "head", "options", "put", "delete"])
-def test_methods_that_may_be_repeated_anyway_pass_by(database, method):
+@pytest.mark.parametrize("method", ["get", "head", "options"])
+def test_safe_methods_pass_by(database, method):
     for _ in range(2):
         getattr(Client(), method)("/order", headers={"Idempotency-Key": KEY})
     assert booked() == 2
     assert not StoredResponse.objects.exists()
 
 
-def test_other_methods_are_covered_by_choice(database):
+@pytest.mark.parametrize("method", ["put", "delete"])
+@pytest.mark.parametrize("url", ["/required", "/async"])
+def test_put_and_delete_may_have_a_key_but_need_none(database, method, url):
+    send = getattr(Client(), method)
+    assert send(url).status_code == 201
+    assert REPLAYED not in send(url, headers={"Idempotency-Key": KEY})
+    assert REPLAYED in send(url, headers={"Idempotency-Key": KEY})
+    assert booked() == 2
+
+
+@pytest.mark.parametrize(("method", "runs"), [("put", 1), ("delete", 2)])
+def test_the_methods_can_be_chosen(database, method, runs):
     for _ in range(2):
-        Client().put("/put-too", b"x", headers={"Idempotency-Key": KEY})
+        getattr(Client(), method)("/put-too", b"x", headers={"Idempotency-Key": KEY})
+    assert booked() == runs
+
+
+@pytest.mark.parametrize("is_user", [True, False])
+def test_a_response_is_not_replayed_for_another_host(database, is_user):
+    client = Client()
+    if is_user:
+        client.force_login(get_user_model().objects.create(username="ada"))
+    post("/redirect", client=client, headers={"Host": "a.example"})
+    assert_problem(post("/redirect", client=client, headers={"Host": "b.example"}), 422, "reused")
+    assert REPLAYED in post("/redirect", client=client, headers={"Host": "A.example.:8443"})
+    assert booked() == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "hosts"),
+    [
+        ("/scoped", ["a.example", "b.example"]),
+        ("/order", ["10.0.0.1", "10.0.0.2:8000"]),
+        ("/order", ["[::1]", "a.example"]),
+    ],
+)
+def test_the_host_does_not_count_with_a_scope_or_if_it_is_an_address(database, url, hosts):
+    first, second = (post(url, headers={"Host": host, "X-Tenant": "t"}) for host in hosts)
+    assert (second[REPLAYED], second.content) == ("true", first.content)
+
+
+def test_a_response_that_was_stored_without_its_host_is_replayed(database):
+    post("/order")
+    content = b'["", "application/json"]{"item": 1}'
+    StoredResponse.objects.update(fingerprint=hmac.new(KEY.encode(), content, "sha256").hexdigest())
+    assert REPLAYED in post("/order")
     assert booked() == 1
 
 

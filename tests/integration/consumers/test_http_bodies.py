@@ -59,7 +59,7 @@ def wsgi(method, body, content_type, key):
 
 
 def asgi(method, body, content_type, key):
-    headers = {"content-type": content_type, "content-length": str(len(body))}
+    headers = {"host": "testserver", "content-type": content_type, "content-length": str(len(body))}
     headers |= {"idempotency-key": key} if key else {}
     encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
     scope = {"method": method, "path": "/", "headers": encoded, "client": ["127.0.0.1", 1]}
