@@ -1,17 +1,21 @@
-"""Keep encrypted values out of the admin's log, which stores the ``str()`` of each edited object.
+"""Keep encrypted values out of the admin's log and notices, which have the ``str()`` of each edited object.
 
-If that text depends on an encrypted field, also through a method or a relation, the log gets Django's
-default name instead, such as ``Patient object (7)``. The admin's pages still show the real name.
+If that text depends on an encrypted field, also through a method or a relation, they get Django's
+default name instead, such as ``Patient object (7)``. A notice waits in a cookie or the session, and
+neither is encrypted. The admin's pages still show the real name.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import copy
 from typing import Any
 
 from django.db.models import ForeignKey, Model
+from django.utils.html import escape
+from django.utils.safestring import SafeData, mark_safe
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.fields import EncryptedField
@@ -80,6 +84,8 @@ def _log_actions(
 def _change_message(
     original: Any, admin: Any, request: Any, form: Any, formsets: Any, *args: Any, **kwargs: Any
 ) -> Any:
+    if formsets is not None:  # The notice of a change list names no row.
+        _hide_from_notices(request, getattr(form, "instance", None))
     copies = [copy(formset) for formset in formsets or ()]
     for each in copies:
         each.new_objects = [to_log(row) for row in each.new_objects]
@@ -88,13 +94,53 @@ def _change_message(
     return original(admin, request, form, copies, *args, **kwargs)
 
 
+def _log_deletions(original: Any, admin: Any, request: Any, queryset: Any) -> Any:
+    if isinstance(queryset, list) and len(queryset) == 1:  # The notice of an action names no row.
+        _hide_from_notices(request, queryset[0])
+    return original(admin, request, queryset)
+
+
+def _hide_from_notices(request: Any, row: Any) -> None:
+    """Remember the row's name if it is personal. Django builds the notice later, when the row may be gone."""
+    __traceback_hide__ = True
+    renamed = to_log(row)
+    if request is not None and renamed is not row and str(row).strip():
+        request.outbox_hidden_name = (str(row), str(renamed))
+
+
+def _message_user(
+    original: Any, admin: Any, request: Any, message: Any, *args: Any, **kwargs: Any
+) -> Any:
+    __traceback_hide__ = True
+    if names := getattr(request, "outbox_hidden_name", None):
+        message = _renamed_in(message, *names)
+    return original(admin, request, message, *args, **kwargs)
+
+
+def _renamed_in(message: Any, name: str, default: str) -> str:
+    __traceback_hide__ = True
+    is_html = isinstance(message, SafeData)
+    if is_html:
+        default = escape(default)
+    spellings = {name, escape(name)}
+    either = "|".join(map(re.escape, sorted(spellings, key=len, reverse=True)))
+    # A short name may also occur in the address of its link.
+    text, links = re.subn(rf"(?<=>)(?:{either})(?=</a>)", lambda _: default, str(message))
+    if not links:
+        text = re.sub(rf"(?<![A-Za-z0-9])(?:{either})(?![A-Za-z0-9])", lambda _: default, text)
+    return mark_safe(text) if is_html else text  # noqa: S308 - it was safe, and the new name is escaped
+
+
+def _patch_model_admin(module: Any) -> None:
+    compat.wrap(module.ModelAdmin, "construct_change_message", _change_message)
+    compat.wrap(module.ModelAdmin, "log_deletions", _log_deletions)
+    compat.wrap(module.ModelAdmin, "message_user", _message_user)
+
+
 def install() -> None:
-    """Patch the two places where the admin names objects for its log, when the project imports them."""
+    """Patch the places where the admin names objects for its log and notices, when the project imports them."""
     compat.when_imported(
         "django.contrib.admin.models",
         lambda module: compat.wrap(module.LogEntryManager, "log_actions", _log_actions),
     )
-    compat.when_imported(
-        "django.contrib.admin.options",
-        lambda module: compat.wrap(module.ModelAdmin, "construct_change_message", _change_message),
-    )
+    compat.when_imported("django.contrib.admin.options", _patch_model_admin)

@@ -387,7 +387,7 @@ ENCRYPTION: Final = (
         {
             _CONNECTION: "execute_wrappers",
             "django.contrib.admin.models:LogEntryManager": "log_actions",
-            "django.contrib.admin.options:ModelAdmin": "construct_change_message",
+            "django.contrib.admin.options:ModelAdmin": "construct_change_message log_deletions message_user",
             "django.db.migrations.autodetector:MigrationAutodetector": (
                 "_generate_removed_field _sort_migrations renamed_models"
             ),

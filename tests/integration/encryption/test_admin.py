@@ -11,6 +11,7 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
+from django.contrib.messages.storage.cookie import CookieStorage
 from django.db import connection
 from django.http import HttpRequest, HttpResponse
 from django.test import Client, RequestFactory
@@ -239,3 +240,23 @@ def test_with_the_masking_filter_an_exception_page_shows_no_value_of_djangos_fra
     text = client.post("/fails/", {"tax_id": SECRET, "pin": SECRET}).content.decode()
     assert "pin" in text
     assert SECRET not in text
+
+
+@pytest.mark.parametrize("button", ["_save", "_continue", "_addanother"])
+@pytest.mark.parametrize("is_personal", [True, False])
+def test_a_notice_does_not_put_a_decrypted_value_into_a_cookie(
+    client: Client, monkeypatch: pytest.MonkeyPatch, button: str, is_personal: bool
+):
+    monkeypatch.setattr(Customer, "__str__", lambda row: row.notes if is_personal else row.name)
+    address = "/admin/encryptionapp/customer/"
+    data = {"name": "public", "tax_id": SECRET, "notes": "O'Hidden & <Co>", button: "1"}
+    client.post(f"{address}add/", data)
+    pk = Customer.objects.get().pk
+    client.post(f"{address}{pk}/change/", data)
+    client.post(f"{address}{pk}/delete/", {"post": "yes"})
+    request = RequestFactory().get("/")
+    request.COOKIES["messages"] = client.cookies["messages"].value
+    notices = [str(each) for each in CookieStorage(request)]
+    name = f"Customer object ({pk})" if is_personal else "public"
+    assert [name in each for each in notices] == [True] * 3
+    assert "Hidden" not in repr(notices)

@@ -71,6 +71,18 @@ def changed(what, where):
             "request form formsets add",
             "admin_log",
         ),
+        (
+            "django.contrib.admin.options.ModelAdmin",
+            "log_deletions",
+            "request queryset",
+            "admin_log",
+        ),
+        (
+            "django.contrib.admin.options.ModelAdmin",
+            "message_user",
+            "request message level extra_tags fail_silently",
+            "admin_log",
+        ),
         (AUTOCOMPLETE_VIEW, "get", "request args kwargs", "autocomplete"),
         (AUTOCOMPLETE_VIEW, "serialize_result", "obj to_field_name", "autocomplete"),
         (BASE_ADMIN, "formfield_for_foreignkey", "db_field request kwargs", "autocomplete"),
