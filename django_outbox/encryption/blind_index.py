@@ -284,6 +284,8 @@ class BlindIndexField(models.GeneratedField):
             return None
         part = self.part_of(self.source.index_text(value))
         if not self.is_named:
+            if not self.source.can_equal(value):  # Saving rounds it, but a lookup does not.
+                value = self.source.from_plaintext(self.source.plaintext_of(value))
             return Q(**{self.source_name: _OwnPart(part) if shared_tags.can_share(self) else value})
         if part is None:
             return None
@@ -529,7 +531,14 @@ class BlindExact(Lookup):
         __traceback_hide__ = True
         if isinstance(self.rhs, _OwnPart) or not shared_tags.can_share(index):
             return None
-        return shared_tags.Searched(index, list(map(index.source.index_text, self.values())))
+        texts = map(index.source.index_text, self._possible_values(index))
+        return shared_tags.Searched(index, list(texts))
+
+    def _possible_values(self, index: Any) -> Iterable[Any]:
+        __traceback_hide__ = True
+        if index.part.kind != "whole" or isinstance(self.rhs, _OwnPart):
+            return self.values()
+        return filter(index.source.can_equal, self.values())
 
     def _false_matches(self, index: Any, tags: list[str], using: str) -> Iterable[Any]:
         """Return conditions for the values that have one of the tags, but are different."""
@@ -567,14 +576,15 @@ class BlindExact(Lookup):
         index = field.blind_indexes[self.index_name]
         # Use map() instead of a generator, whose stack frame would show the values on an
         # exception page.
+        values = self._possible_values(index)
         if index.is_named:
-            parts = set().union(*map(index.parts_searched, self.values()))
+            parts = set().union(*map(index.parts_searched, values))
             if not parts:
                 raise EmptyResultSet
             tags = list(chain.from_iterable(map(index.tags_of_part, sorted(parts), repeat(using))))
             placeholders, plaintexts = self._untagged(index, parts, using)
             return index, [*tags, *placeholders], plaintexts
-        texts = list(map(field.index_text, self.values()))
+        texts = list(map(field.index_text, values))
         if not texts:
             raise EmptyResultSet
         tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))

@@ -101,6 +101,14 @@ class EncryptedIntegerField(EncryptedField, models.IntegerField):
             raise _type_error(self, "a whole number", value)
         return str(number)
 
+    def can_equal(self, value: Any) -> bool:
+        """Return False for a number that is not whole."""
+        __traceback_hide__ = True
+        if not isinstance(value, float | decimal.Decimal):
+            return True
+        number = decimal.Decimal(value)
+        return number.is_finite() and number == number.to_integral_value()
+
     def from_plaintext(self, plaintext: bytes) -> int:
         """Parse the decrypted bytes as an integer."""
         return int(plaintext)
@@ -146,6 +154,17 @@ class EncryptedDecimalField(EncryptedField, models.DecimalField):
             )
         # Store negative zero as zero.
         return text.lstrip("-") if number.is_zero() or not text.strip("-0.") else text
+
+    def can_equal(self, value: Any) -> bool:
+        """Return False for a number that saving would round or refuse."""
+        __traceback_hide__ = True
+        try:
+            stored = decimal.Decimal(self.to_plaintext(value))
+        except TypeError:
+            return not isinstance(value, float | decimal.Decimal)  # The lookup reports other types.
+        except ValueError, ValueWouldChange:
+            return False
+        return bool(stored == models.DecimalField.to_python(self, value))
 
     def from_plaintext(self, plaintext: bytes) -> decimal.Decimal:
         """Parse the decrypted bytes as a ``Decimal``."""

@@ -240,6 +240,10 @@ class EncryptedField(models.Field):
         """
         raise TypeError(f"{type(self).__name__} must implement from_plaintext().")
 
+    def can_equal(self, value: Any) -> bool:
+        """Return False for a number that a lookup may name, but that no stored value can equal."""
+        return True
+
     def from_clear(self, text: str) -> Any:
         """Convert column text that has not been encrypted yet to a Python value.
 

@@ -27,7 +27,7 @@ from django.db.models import (
     Value,
     When,
 )
-from django.db.models.expressions import Col, ExpressionWrapper, Ref
+from django.db.models.expressions import Col, ExpressionWrapper, NegatedExpression, Ref
 from django.db.models.functions import Cast, Coalesce
 from django.db.models.lookups import IsNull
 from django.db.models.sql import Query
@@ -257,7 +257,7 @@ def expression_to_save(field: Any, expression: Any) -> Any:
                 case.result = expression_to_save(field, case.result)
             expression.default = expression_to_save(field, expression.default)
             expression.output_field = field
-        case Coalesce() | ExpressionWrapper():
+        case Coalesce() | ExpressionWrapper() if not isinstance(expression, NegatedExpression):
             sources = expression.get_source_expressions()
             saved = [expression_to_save(field, source) for source in sources]
             expression.set_source_expressions(saved)

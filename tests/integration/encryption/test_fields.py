@@ -189,6 +189,27 @@ def test_writing_an_expression_that_the_database_would_compute_is_refused(expres
     assert stored(row, "notes") == before
 
 
+def test_a_boolean_cannot_be_toggled_in_the_database():
+    row = Everything.objects.create(boolean=True)
+    row.boolean = ~F("boolean")
+    for write in (
+        lambda: Everything.objects.update(boolean=~F("boolean")),
+        lambda: Everything.objects.update(boolean=Case(When(pk=row.pk, then=~F("boolean")))),
+        lambda: row.save(update_fields=["boolean"]),
+    ):
+        with pytest.raises(FieldError):
+            write()
+    assert Everything.objects.get().boolean is True
+
+
+@pytest.mark.parametrize("number", [1.5, Decimal("1.5"), float("inf"), Decimal("NaN")])
+def test_a_lookup_of_an_integer_finds_nothing_for_another_number(number: Any):
+    row = Everything.objects.create(integer=1)
+    assert not Everything.objects.filter(integer=number).exists()
+    assert Everything.objects.exclude(integer=number).get() == row
+    assert Everything.objects.get(integer__in=[number, Decimal("1.0")]) == row
+
+
 def test_values_values_list_only_defer_and_raw_return_decrypted_values():
     Customer.objects.create(tax_id="123", notes="secret", name="n")
     assert list(Customer.objects.values("tax_id", "name")) == [{"tax_id": "123", "name": "n"}]

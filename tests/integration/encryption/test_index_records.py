@@ -263,6 +263,19 @@ def test_an_index_finds_numbers_that_were_stored_with_other_decimal_places(datab
         assert cards(3).filter(value=Decimal("1.5"), index__isnull=False).count() == 1
 
 
+def test_a_lookup_does_not_round_its_number(database):
+    with history(create(EncryptedDecimalField(max_digits=6, decimal_places=2)), ADD):
+        migrate(2)
+        rows = cards(2)
+        rows.create(value=Decimal("1.096"))
+        for other in (Decimal("1.096"), "1.104", Decimal("12345678"), Decimal("Infinity")):
+            assert not rows.filter(value=other).exists()
+        for equal in (Decimal("1.100"), "1.1", 1.1):
+            assert rows.filter(value=equal).exists()
+        # A duplicate is decided by the value that would be stored.
+        assert rows.filter(rows.model._meta.get_field("index").equal_to("1.104")).exists()
+
+
 @on_every_database
 def test_plaintext_that_no_setting_allows_makes_lookups_and_equal_writes_refuse(database):
     row = Customer.objects.create()
