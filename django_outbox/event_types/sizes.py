@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from decimal import Decimal
 from typing import Any
 
+from django.utils.datastructures import MultiValueDict
 from django.utils.functional import Promise
 
 from django_outbox.event_types.sealed_member import SealedMember
@@ -39,7 +40,7 @@ class SizeEstimate:
         self._field_values = field_values
         self.keeps_its_shape = True
         """Whether writing the payload as JSON and parsing it again would keep its structure. It is
-        false once a key that is not a string, or a ``SealedMember``, has been found.
+        false once a key that is not a string, a ``SealedMember`` or a ``QueryDict`` has been found.
         """
 
     def remaining(self, value: Any, budget: int, levels: int) -> int:
@@ -96,7 +97,7 @@ class SizeEstimate:
         the caller still has to measure, or None if it is not a container.
         """
         __traceback_hide__ = True
-        if isinstance(value, SealedMember):
+        if isinstance(value, SealedMember | MultiValueDict):
             self.keeps_its_shape = False
         elif isinstance(value, _TEXTS):
             budget -= len(value)

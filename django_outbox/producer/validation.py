@@ -22,6 +22,7 @@ from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.db.models import IntegerField, Model, UUIDField
 from django.utils import timezone
+from django.utils.datastructures import MultiValueDict
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
@@ -695,7 +696,7 @@ def refuse_oversized(topic: str, value: Any) -> None:
     """Check the size of an event instance or of a task's arguments, before they are converted to JSON.
 
     Raise ``MessageTooLarge`` if the value is far larger than ``MAX_MESSAGE_BYTES``, and
-    ``InvalidPayload`` if it is nested far too deeply or contains a ``SealedMember``.
+    ``InvalidPayload`` if it is nested far too deeply or contains a ``SealedMember`` or a ``QueryDict``.
     """
     __traceback_hide__ = True
     fields_of = field_values(value.__class__)
@@ -709,6 +710,8 @@ def refuse_oversized(topic: str, value: Any) -> None:
         if isinstance(part, SealedMember):
             reason = _encrypted_elsewhere(part.kid, repr(part.source))
             raise InvalidPayload(topic, "payload", _location(path) + reason)
+        if isinstance(part, MultiValueDict):
+            raise InvalidPayload(topic, "payload", _location(path) + _SEVERAL_VALUES)
 
 
 def _is_shallow(
@@ -804,6 +807,10 @@ def _may_be_unstorable(text: str) -> bool:
     return "\\u0000" in text  # or a literal backslash before 'u0000'
 
 
+_SEVERAL_VALUES = (
+    "a QueryDict can have several values for one key. Pass its .dict() for the last value of each key,"
+    " or dict(….lists()) for all."
+)
 _TOO_DEEP = (
     f"is nested more than {MAX_DEPTH} levels deep, or contains itself. MariaDB cannot store"
     " deeper JSON. Convert the inner part to a string with json.dumps()."
@@ -826,6 +833,8 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
         return f"a key is of type {kind}. JSON keys must be strings. Convert it with str(key)."
     if isinstance(value, SealedMember):
         return _encrypted_elsewhere(value.kid, repr(value.source))
+    if isinstance(value, MultiValueDict):
+        return _SEVERAL_VALUES
     # Check the value and the key under which it is stored.
     for string in (*path[-1:], value):
         if isinstance(string, str) and "\0" in string:

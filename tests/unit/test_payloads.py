@@ -9,11 +9,12 @@ from collections import namedtuple
 from decimal import Decimal
 
 import pytest
+from django.http import QueryDict
 from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox.exceptions import InvalidPayload
-from django_outbox.producer.validation import MAX_DEPTH, byte_length, json_text
+from django_outbox.producer.validation import MAX_DEPTH, byte_length, json_text, refuse_oversized
 
 Point = namedtuple("Point", "x y")
 
@@ -116,3 +117,10 @@ def test_every_json_value_is_read_back_as_it_was(payload):
     text = json_text("a.b", payload)
     assert json.loads(text) == payload
     assert byte_length(text) == len(text.encode())
+
+
+@pytest.mark.parametrize("check", [json_text, refuse_oversized])
+@pytest.mark.parametrize("payload", [QueryDict("a=1&a=2"), {"form": QueryDict("a=1")}])
+def test_a_query_dict_is_refused_with_advice(check, payload):
+    with pytest.raises(InvalidPayload, match=r"\.dict\(\)"):
+        check("invoice.issued", payload)
