@@ -49,7 +49,8 @@ class Command(ActionCommand):
         " sends them to all consumers. With --consumer, they go only to that consumer."
         " Consumers skip messages that they have already handled, unless you add --force."
         " Celery tasks run again, so task messages are included only if you select them with"
-        " --id, --correlation-id or --topic 'celery-task.…'. The same applies to incoming webhooks."
+        " --id, --correlation-id or --topic 'celery-task.…'. The same applies to incoming webhooks,"
+        " unless you name their consumer."
         " E-mail is sent again only if you select it with --id or --topic 'django-mail.…'."
         " Durable tasks run again only with --consumer celery-tasks --force."
     )

@@ -243,11 +243,12 @@ class Action:
     skips: Callable[[OutboxMessageQuerySet, Include], Skipped] = lambda rows, include: Skipped()
     """A function that finds the messages of one chunk that must not be sent again."""
 
-    def takes_from(self, selection: Selection) -> Q:
+    def takes_from(self, selection: Selection, *, with_webhooks: bool = False) -> Q:
         """Return the condition for the messages of this selection that the action changes.
 
         A replay includes Celery tasks and incoming webhooks only if the selection names them by message
-        id, correlation id or topic. It includes e-mail only by message id or topic.
+        id, correlation id or topic. It includes e-mail only by message id or topic. ``with_webhooks``
+        says that the replay is for one consumer, whose own patterns name incoming webhooks.
         """
         if not self.reruns_tasks or selection.message_ids:
             return self.takes
@@ -255,7 +256,7 @@ class Action:
         kinds = [*EVENT_KINDS, Kind.RECEIVED]
         if CELERY_TASKS in named or selection.correlation_id:
             kinds.append(Kind.CELERY_TASK)
-        if INCOMING_WEBHOOKS in named or selection.correlation_id:
+        if INCOMING_WEBHOOKS in named or selection.correlation_id or with_webhooks:
             kinds.append(Kind.INCOMING_WEBHOOK)
         if MAIL in named:
             kinds.append(Kind.MAIL)

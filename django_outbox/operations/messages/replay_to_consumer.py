@@ -44,6 +44,7 @@ from django_outbox.messages import Message
 from django_outbox.messages.received import ReceivedMessage
 from django_outbox.messages.routing import (
     EVENT_KINDS,
+    INCOMING_WEBHOOKS,
     TASK_CONSUMER,
     TASK_CONSUMERS,
     Kind,
@@ -256,6 +257,12 @@ def kinds_for(name: str, queue: str = "", *, force: bool = False) -> tuple[Kind,
     if not _patterns_in_database(name):
         return (*EVENT_KINDS, Kind.RECEIVED) if _gets_only_received(name) else EVENT_KINDS
     return (*EVENT_KINDS, Kind.RECEIVED, Kind.INCOMING_WEBHOOK, *[Kind.DURABLE_TASK] * force)
+
+
+def handles_webhooks(name: str, queue: str = "") -> bool:
+    """Return whether a replay can reach this consumer with incoming webhooks that its patterns name."""
+    patterns = () if queue else _patterns_in_database(name)
+    return any(pattern.partition(".")[0] == INCOMING_WEBHOOKS for pattern in patterns)
 
 
 def replayable_to(name: str, *, is_named: bool) -> Q:

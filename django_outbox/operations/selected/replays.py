@@ -17,6 +17,7 @@ from django_outbox.operations.messages.forgotten import Include, Skipped, ageing
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     forced_consumer,
+    handles_webhooks,
     kinds_for,
     passed_at,
     publisher_to,
@@ -136,7 +137,10 @@ def select_replay(
 def _for_receiver(selection: Selection, receiver: Receiver) -> tuple[Q, list[str]]:
     """Return a filter for the messages that the consumer may get, and warnings about its calls."""
     name = receiver.name
-    takes = Q(status=Status.PUBLISHED) if name == DURABLE_CONSUMER else REPLAY.takes_from(selection)
+    if name == DURABLE_CONSUMER:
+        takes = Q(status=Status.PUBLISHED)
+    else:
+        takes = REPLAY.takes_from(selection, with_webhooks=handles_webhooks(name, receiver.queue))
     replayable = replayable_to(name, is_named=selection.names_ids)
     takes &= replayable & Q(kind__in=kinds_for(name, receiver.queue, force=receiver.force))
     if selection.since is not None:

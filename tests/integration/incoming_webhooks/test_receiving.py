@@ -248,16 +248,20 @@ def test_it_works_under_asgi(client):
     assert rows.count() == 1
 
 
-def test_a_new_consumer_can_be_given_earlier_webhooks(client):
+@pytest.mark.parametrize(
+    "filters", [["--topic", "incoming-webhook.stripe.#"], ["--all"], ["--since", "2h"]]
+)
+def test_a_new_consumer_can_be_given_earlier_webhooks(client, filters):
     post_webhook(client, "/stripe/", "a", event_id="1")
     run("outbox_relay", "--once")
     seen = []
     consumer("incoming-webhook.stripe.a", name="late")(
         lambda message: seen.append(message.event_id)
     )
-    run("outbox_replay", "--topic", "incoming-webhook.stripe.#", "--consumer", "late")
-    work()
-    assert seen == ["1"]
+    for _ in range(2):
+        run("outbox_replay", *filters, "--consumer", "late")
+        work()
+        assert seen == ["1"]
 
 
 def test_a_web_process_stores_no_renamed_consumer_and_loses_no_webhook(client, outside_tests):
