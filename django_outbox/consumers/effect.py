@@ -26,6 +26,7 @@ from django_outbox.consumers.inbox import (
 )
 from django_outbox.consumers.lost_connections import CountingLosses, record_success
 from django_outbox.consumers.policy import Processed
+from django_outbox.consumers.reasons import mask_reason
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
 from django_outbox.databases import Database, database_for, set_to
@@ -231,6 +232,7 @@ class Effect:
 
         The handler gets its own copy of each payload, so its changes do not affect other handlers.
         """
+        stored = new
         if not self._is_read:
             new = [read_message(message, may_decrypt=consumer.open) for message in new]
         copies = [message.unread() for message in new]
@@ -240,7 +242,11 @@ class Effect:
         else:  # A batch has no single causation id. The handler can choose one with handling().
             cause = context(consumer=consumer.name)
         with cause:
-            yield partial(consumer.call, argument)
+            try:
+                yield partial(consumer.call, argument)
+            except Exception as error:
+                mask_reason(error, stored, new)
+                raise
 
     def guard(self, consumer: Consumer, database: Database) -> TransactionGuard:
         """Return the block that refuses what the handler's transaction in ``database`` could not undo."""

@@ -3,7 +3,7 @@
 The worker and Celery tasks both use these rules. This module depends on neither
 Django nor a broker. Failure reasons are short enough for a message header. This package puts no
 payload values into them, but a reason that a handler gives to ``RejectMessage`` or
-``PostponeMessage`` is passed on and can contain anything.
+``PostponeMessage`` is passed on, after reasons.py has masked the personal fields in it.
 """
 
 from __future__ import annotations
