@@ -43,6 +43,7 @@ from django_outbox.exceptions import (
 from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.text import shortened
+from django_outbox.idempotency.call_sites import Site, is_other_request, site_of
 from django_outbox.idempotency.sealing import outcome_binding
 from django_outbox.messages import Message, original_id
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
@@ -126,6 +127,11 @@ _TOOK_EFFECT: Final = "the call took effect, and its outcome could not be stored
 #: An outcome that a JSON column would reject or change is stored as JSON text under this key:
 #: ``{"$json": "<text>"}``.
 _AS_TEXT: Final = "$json"
+_USED_TWICE = (
+    "The handler has called once_outside() twice with the same name, so the second request was"
+    " not made. Give each request its own name. The first request may have been made, so keep"
+    " its name for this message, or a requeue will make it again."
+)
 _REMEDY = (
     "Declare the consumer with mode='seen', and call once_outside outside of transaction.atomic()."
 )
@@ -200,7 +206,7 @@ def once_outside(
     :returns: The outcome, after conversion to JSON and back.
     :raises ValueError: ``name`` has more than 100 characters, or ``lease`` is not positive.
     :raises InTransaction: A transaction is open.
-    :raises AmbiguousCall: This attempt or another consumer has already used ``name`` for the message.
+    :raises AmbiguousCall: Another request or consumer has already used ``name`` for the message.
     :raises CallClosed: ``find_call()`` has reported the request as not made.
     :raises CallInProgress: Another worker is making the request.
     :raises OutcomeUnknown: An earlier request has an unknown outcome, and no ``look_up`` was given.
@@ -225,23 +231,23 @@ def once_outside(
         scope_of(current_tenant()),
     )
     original = original_id(message.identified(), outbox_settings().source)
-    with _using_key(idempotency_key(message_id, name), call):
-        return _CallReservation(alias, message_id, original, name, lease).make(call, look_up)
+    site = site_of(call) if current_requests.get(None) else None
+    reservation = _CallReservation(alias, message_id, original, name, lease, site)
+    with _using_key(reservation, call):
+        return reservation.make(call, look_up)
 
 
 @contextmanager
-def _using_key(key: str, call: Call) -> Iterator[None]:
+def _using_key(reservation: _CallReservation, call: Call) -> Iterator[None]:
     """Refuse a second request with one key in an attempt. A handler may retry one that has raised."""
     __traceback_hide__ = True
     requests = current_requests.get(Requests())
     used = requests.used_keys
+    key = reservation.key
     inputs = _inputs_of(call)
     if key in used or not _are_same(inputs, requests.unknown.get(key, inputs)):
-        raise AmbiguousCall(
-            "The handler has called once_outside() twice with the same name, so the second request was"
-            " not made. Give each request its own name. The first request may have been made, so keep"
-            " its name for this message, or a requeue will make it again."
-        )
+        reservation.note_refusal()
+        raise AmbiguousCall(_USED_TWICE)
     used.add(key)
     try:
         yield
@@ -335,9 +341,17 @@ class _CallReservation:
     """
 
     def __init__(
-        self, alias: str, message_id: UUID, original: UUID, name: str, lease: timedelta
+        self,
+        alias: str,
+        message_id: UUID,
+        original: UUID,
+        name: str,
+        lease: timedelta,
+        site: Site | None,
     ) -> None:
         self.alias = alias
+        self.site = site
+        """Where the handler makes the request, or None outside an attempt."""
         self.original_id = None if original == message_id else original
         self.identity: dict[str, Any] = {
             "consumer": current_context().consumer,
@@ -373,6 +387,19 @@ class _CallReservation:
             return self._succeeded(self._call(call, may_repeat=look_up is same_key_again))
         return self._succeeded(self._call(call))
 
+    def note_refusal(self) -> None:
+        """Store that this is a second request, because a later attempt may skip the first one."""
+        self._rows().update(refused_site=self.site)
+
+    def _refuse_second(self, found: ExternalCall) -> None:
+        """Raise ``AmbiguousCall`` if the row is that of another request, in an earlier attempt."""
+        if self.site is None or found.state == CallState.FAILED:
+            return
+        has_outcome = found.state == CallState.SUCCEEDED and not found.is_repeat_due
+        is_other = has_outcome and found.site and is_other_request(found.site, self.site)
+        if is_other or found.refused_site == self.site:
+            raise AmbiguousCall(_USED_TWICE)
+
     def _look_up(self, look_up: LookUp) -> Found | NotMade:
         try:
             return ask(look_up, self.key)
@@ -403,6 +430,8 @@ class _CallReservation:
         ``can_look_up`` is true. Raise ``CallInProgress`` if another worker holds the reservation.
         """
         new = {**self.identity, **self._lease(attempts=1), "original_id": self.original_id}
+        if not self.identity["name"]:  # A name says which calls are the same request.
+            new["site"] = self.site
         other = self._other_consumer()
         # If both have a row, the key has been sent already, and the request must keep it.
         if other is not None and not self._rows().exists():
@@ -436,6 +465,11 @@ class _CallReservation:
                 raise self._in_progress()
             if found.state == CallState.FAILED and found.is_closed:
                 raise CallClosed
+            self._refuse_second(found)
+            is_open = found.state != CallState.SUCCEEDED or found.is_repeat_due
+            if is_open and found.site not in (None, self.site):
+                # This request stands in for the first one, so a later attempt may come to either.
+                self._rows().update(site=None)
             self.repeats = found.repeats
             if found.state == CallState.SUCCEEDED and found.is_repeat_due:
                 self.repeats += 1

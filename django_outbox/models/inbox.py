@@ -210,6 +210,10 @@ class ExternalCall(models.Model):
     is_closed = models.BooleanField(default=False, db_default=False, editable=False)
     # Whether the request took effect, but its outcome could not be stored and is still missing.
     is_outcome_lost = models.BooleanField(default=False, db_default=False, editable=False)
+    # Where the handler has made a request without a name. See idempotency/call_sites.py.
+    site = models.JSONField(null=True, editable=False)
+    # Where the handler has tried to make a second request with the same name.
+    refused_site = models.JSONField(null=True, editable=False)
 
     objects = ExternalCallQuerySet.as_manager()
 

@@ -123,6 +123,8 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.externalcall.is_outcome_lost",
         "django_outbox.externalcall.is_repeat_due",
         "django_outbox.externalcall.original_id",
+        "django_outbox.externalcall.refused_site",
+        "django_outbox.externalcall.site",
         "django_outbox.historyinterval",
         "django_outbox.jobturn",
         "django_outbox.keysecret",

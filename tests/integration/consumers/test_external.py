@@ -5,6 +5,7 @@ import threading
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -569,6 +570,114 @@ def test_one_attempt_cannot_use_a_name_twice(database, name):
         with pytest.raises(AmbiguousCall, match="its own name"):
             process_once(payouts, message)
     assert paid == ["north"]
+
+
+def attempt(handler, message):
+    process_once(Consumer(name="payments", handler=handler, mode=Mode.SEEN), message)
+
+
+@pytest.mark.parametrize("name", ["", "payout"])
+def test_a_requeue_does_not_give_the_refused_request_the_outcome_of_the_first(database, name):
+    outcomes = {}
+
+    def pay_sellers(message):
+        for seller in ("north", "south"):
+            if seller not in outcomes:
+                outcomes[seller] = once_outside(message, lambda key, to=seller: to, name=name)
+
+    def corrected(message):
+        for seller, own_name in [("north", name), ("south", "south")]:
+            outcomes[seller] = once_outside(message, lambda key, to=seller: to, name=own_name)
+
+    message = received()
+    for _ in range(2):
+        with pytest.raises(AmbiguousCall):
+            attempt(pay_sellers, message)
+    attempt(corrected, message)
+    assert outcomes == {"north": "north", "south": "south"}
+
+
+STEPS = """
+def charge(message):
+    return once_outside(message, {card})
+
+def handle(message):
+    if not outcomes:
+        outcomes.append({first})
+        raise Timeout
+    outcomes.append({second})
+"""
+
+
+def deployed(outcomes, first, second, card="lambda key: 'card'", source=STEPS):
+    """Return a handler with two steps, which fails between them."""
+    names = {"once_outside": once_outside, "outcomes": outcomes, "Timeout": Timeout}
+    names |= {"partial": partial, "post": lambda path, key: path}
+    exec(source.format(first=first, second=second, card=card), names)
+    return names["handle"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("once_outside(message, lambda key: 'card')", "once_outside(message, lambda key: 'label')"),
+        ("charge(message)", "once_outside(message, lambda key: 'label')"),
+        (
+            "once_outside(message, partial(post, 'card'))",
+            "once_outside(message, partial(post, 'label'))",
+        ),
+    ],
+)
+def test_a_later_attempt_does_not_give_another_request_the_outcome(database, first, second):
+    outcomes, message = [], received()
+    with pytest.raises(Timeout):
+        attempt(deployed(outcomes, first, second), message)
+    with pytest.raises(AmbiguousCall, match="its own name"):
+        attempt(deployed(outcomes, first, second), message)
+    attempt(deployed(outcomes, first, second[:-1] + ", name='label')"), message)
+    assert outcomes == ["card", "label"]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"card": "lambda key: 'edited'"},
+        {"source": "\n\n" + STEPS},
+        {"source": STEPS.replace("charge(message):", "charge(message):\n    # A comment")},
+        {"source": STEPS.replace("def charge", "def pay"), "second": "pay(message)"},
+        {"second": "once_outside(message, lambda key: 'moved')"},
+    ],
+)
+def test_neither_another_path_to_a_request_nor_a_deployment_is_refused(database, changes):
+    outcomes, message = [], received()
+    steps = {"first": "charge(message)", "second": "charge(message)"}
+    with pytest.raises(Timeout):
+        attempt(deployed(outcomes, **steps), message)
+    attempt(deployed(outcomes, **steps | changes), message)
+    assert outcomes == ["card", "card"]
+
+
+@pytest.mark.parametrize("skips_first", [False, True])
+def test_a_request_that_replaces_a_refused_one_keeps_its_outcome(database, skips_first):
+    service = PaymentService()
+    outcomes = []
+
+    def pay(message):
+        if not (outcomes and skips_first):
+            with suppress(CallRefused):
+                outcomes.append(once_outside(message, service.refuse))
+                return
+        outcomes.append(once_outside(message, service.pay))
+        if len(outcomes) == 1:
+            raise Timeout
+
+    message = received()
+    with pytest.raises(Timeout):
+        attempt(pay, message)
+    attempt(pay, message)
+    assert outcomes[0] == outcomes[1]
+    assert len(service.payments) == 1
 
 
 def test_a_handler_may_retry_a_request_that_has_raised(database):
