@@ -184,13 +184,15 @@ def is_of_predecessor(name: str | None, created_at: datetime) -> bool:
 
 
 def _is_until(time: datetime, retirement: _Retired) -> bool:
-    # Without USE_TZ, Django loads local time from PostgreSQL, and UTC from the other databases.
-    is_local = connections[retirement.alias].features.supports_timezones
-    zone = timezone.get_default_timezone() if is_local else UTC
-    first, second = (
-        each.replace(tzinfo=each.tzinfo or zone) for each in (time, retirement.retired_at)
-    )
-    return first <= second
+    return _as_moment(time, retirement.alias) <= _as_moment(retirement.retired_at, retirement.alias)
+
+
+def _as_moment(time: datetime, alias: str) -> datetime:
+    """Do the same as ``as_moment()`` in databases/clock.py, which this layer cannot import."""
+    connection = connections[alias]
+    if connection.features.supports_timezones:
+        return time.replace(tzinfo=time.tzinfo or timezone.get_default_timezone())
+    return time.replace(tzinfo=UTC) if time.tzinfo in (None, connection.timezone) else time
 
 
 def _retirements(names: set[str]) -> dict[str, _Retired]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from django.core.paginator import Paginator
+from django.db import connections
 from django.db.models import Count, Min
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
@@ -26,7 +27,7 @@ from django_outbox.admin.links import Links
 from django_outbox.admin.lists import LetterForm, query_parameters, query_string
 from django_outbox.admin.steps import KINDS, OUTBOX
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import as_utc, read_clock
+from django_outbox.databases.clock import as_moment, read_clock
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.orm.reading_once import reading_once
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
@@ -106,7 +107,8 @@ def _in_outbox(admin: MessagesAdmin, request: HttpRequest, filters: Selection) -
     if not found["number"]:
         return []
     fault = Fault(_("The relay has given up on these messages."))
-    return [FaultGroup(OUTBOX, _("Outbox"), fault, found["number"], as_utc(found["since"]))]
+    since = as_moment(found["since"], connections[rows.db])
+    return [FaultGroup(OUTBOX, _("Outbox"), fault, found["number"], since)]
 
 
 def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGroup]:

@@ -634,11 +634,9 @@ class Database(Transactions):
             return []
         problem = (
             "The outbox stores timestamps in UTC, but Django reads timestamps from the "
-            f"database {self.alias!r} in the time zone {zone}. Displayed times and date "
-            "filters will be wrong."
+            f"database {self.alias!r} in the time zone {zone}. The admin and your own "
+            "queries of the outbox's models will show wrong times."
         )
-        if settings.USE_TZ:
-            problem += " max_rate, max_concurrency and PostponeConsumer will wait for hours, or not at all."
         return [(problem, "Remove TIME_ZONE from this entry of DATABASES, and set USE_TZ = True.")]
 
     def server_problems(self) -> list[tuple[str, str]]:

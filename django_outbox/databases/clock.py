@@ -80,29 +80,40 @@ def as_aware(value: datetime | str | int) -> datetime:
 
 
 def as_moment(value: datetime | str, connection: BaseDatabaseWrapper) -> datetime:
-    """Convert a timestamp from Django's cursor to an aware UTC datetime, whatever ``USE_TZ`` is."""
-    if connection.features.supports_timezones and isinstance(value, datetime):
+    """Convert a timestamp from Django's cursor or from one of our models to an aware UTC datetime.
+
+    The result is right whatever ``USE_TZ`` and the database's ``TIME_ZONE`` are.
+    """
+    if isinstance(value, str):
+        return as_aware(value)
+    if connection.features.supports_timezones:
         # If USE_TZ is off, the driver returns the time in the project's time zone.
-        value = timezone.make_aware(value) if timezone.is_naive(value) else value
+        return as_utc(value)
+    if value.tzinfo is connection.timezone:
+        # The column is in UTC, but Django has attached the database's TIME_ZONE to its value.
+        return value.replace(tzinfo=UTC)
     return as_aware(value)
 
 
 def as_utc(value: datetime) -> datetime:
-    """Convert a datetime that Django has loaded to UTC.
+    """Convert a datetime to UTC. A naive one is in the project's time zone.
 
-    A naive datetime, which Django loads if ``USE_TZ`` is off, is in the project's time zone.
+    For a value that was loaded from one of our tables, use ``as_moment()`` instead.
     """
     return (timezone.make_aware(value) if timezone.is_naive(value) else value).astimezone(UTC)
 
 
 def as_microseconds(value: datetime) -> int:
-    """Convert a datetime that Django has loaded to microseconds since 1970."""
+    """Convert a datetime to microseconds since 1970."""
     return (as_utc(value) - EPOCH) // _MICROSECOND
 
 
 def as_parameter(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
-    """Convert a datetime to the form that a queryset filter needs, whatever ``USE_TZ`` is."""
+    """Convert a datetime to the form that a queryset needs. This is the reverse of ``as_moment()``."""
     moment = as_utc(value)
+    if settings.USE_TZ and not connection.features.supports_timezones:
+        # Django converts the value to the database's TIME_ZONE, which must leave it in UTC.
+        return moment.replace(tzinfo=connection.timezone)
     # Keep the value aware even if USE_TZ is off, if the database allows it. A naive value is
     # ambiguous for one hour when daylight saving time ends.
     return moment if settings.USE_TZ else as_stored(moment, connection)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from django.db import connections
 from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.claims import MESSAGE_COLUMNS
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_moment
 from django_outbox.messages import Message
 from django_outbox.messages.received import RECEIVED_COLUMNS, as_stored
 from django_outbox.models import OutboxMessageQuerySet
@@ -23,7 +24,7 @@ def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
     messages = []
     for row in with_body.values(*_COLUMNS, *RECEIVED_COLUMNS, "body"):
         message_id = row.pop("message_id")
-        created_at = as_utc(row.pop("created_at"))
+        created_at = as_moment(row.pop("created_at"), connections[rows.db])
         received = [row.pop(column) for column in RECEIVED_COLUMNS]
         message = Message(id=message_id, created_at=created_at, source=source, **row)
         messages.append(as_stored(message, *received))

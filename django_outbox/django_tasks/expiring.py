@@ -5,8 +5,10 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django.db import connections
+
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import DatabaseNow, as_moment, read_clock
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.compat import FAILED
@@ -52,4 +54,6 @@ def _first_start(message: Message, delivery: ClaimedDelivery | None) -> datetime
     A worker that dies during the first attempt may leave no ``TaskRun``.
     """
     stored = delivery_of(message.id) if delivery is not None else None
-    return as_utc(stored.started_at) if stored and stored.started_at else read_clock(runs_alias())
+    if stored and stored.started_at:
+        return as_moment(stored.started_at, connections[outbox_alias()])
+    return read_clock(runs_alias())

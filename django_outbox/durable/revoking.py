@@ -20,12 +20,13 @@ from uuid import UUID
 
 from celery.worker import control
 from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.models import Q
 from django.db.transaction import TransactionManagementError
 
 from django_outbox.brokers.celery.log import logger
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
-from django_outbox.databases.clock import as_utc, read_clock
+from django_outbox.databases.clock import as_moment, read_clock
 from django_outbox.databases.outboxes import OutboxTable
 from django_outbox.deliveries.recovery.rules import Verb, may
 from django_outbox.deliveries.recovery.stages import REVOKE_LIFTED, revoke_counts
@@ -178,7 +179,8 @@ def _lock(
     requeued_at = delivery.requeued_at if delivery else None
     if message and message.payload.get(REVOKE_LIFTED):
         requeued_at = requeued_at or message.requeued_at
-    if revoked_at and not revoke_counts(revoked_at, requeued_at and as_utc(requeued_at)):
+    requeued_at = requeued_at and as_moment(requeued_at, connections[own.db])
+    if revoked_at and not revoke_counts(revoked_at, requeued_at):
         return None
     return message
 

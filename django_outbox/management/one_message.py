@@ -10,10 +10,11 @@ from uuid import UUID
 
 from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
+from django.db import connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import serving
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_moment
 from django_outbox.foundation.logs.names import with_kind
 from django_outbox.foundation.logs.times import with_zone
 from django_outbox.management.arguments import full_ids
@@ -99,17 +100,17 @@ def _as_json(row: OutboxMessage, alias: str) -> dict[str, Any]:
         "database": alias,
         "topic": row.topic,
         "source": row.source,
-        "created_at": _time(row.created_at),
+        "created_at": _time(row.created_at, alias),
         "outbox_state": str(MessageState.RECEIVED if row.kind == Kind.RECEIVED else state_of(row)),
         "error": row.error_and_reason,
         "outages": [f"{it.summary} {it.details}".strip() for it in outages_of(row, story, alias)],
-        "receivers": [_receiver_as_json(each) for each in story.receivers],
+        "receivers": [_receiver_as_json(each, alias) for each in story.receivers],
         "has_more_receivers": story.is_cut,
         "dead_letters": [{"queue": queue, "state": it.status} for queue, it in story.dead_letters],
     }
 
 
-def _receiver_as_json(receiver: Receiver) -> dict[str, Any]:
+def _receiver_as_json(receiver: Receiver, alias: str) -> dict[str, Any]:
     is_webhook = receiver.kind == "webhook"
     # This output calls a due delivery "waiting", like a message that has yet to reach the receiver.
     state = MessageState.WAITING if receiver.state is MessageState.READY else receiver.state
@@ -118,14 +119,14 @@ def _receiver_as_json(receiver: Receiver) -> dict[str, Any]:
         "name": str(receiver.destination) if is_webhook else receiver.name,
         "state": state.delivery_name,
         "attempts": receiver.attempts,
-        "at": _time(receiver.at),
-        "due_at": _time(receiver.due_at),
+        "at": _time(receiver.at, alias),
+        "due_at": _time(receiver.due_at, alias),
         "error": "" if receiver.is_done else receiver.reason,
     }
 
 
-def _time(moment: datetime | None) -> str | None:
-    return None if moment is None else as_utc(moment).isoformat()
+def _time(moment: datetime | None, alias: str) -> str | None:
+    return None if moment is None else as_moment(moment, connections[alias]).isoformat()
 
 
 def state_lines(message: dict[str, Any]) -> Iterator[str]:

@@ -17,12 +17,14 @@ from typing import Any, Protocol
 
 from django.core.files.base import ContentFile
 from django.core.files.storage import InvalidStorageError, Storage, storages
+from django.db import connections
 from django.db.models import QuerySet, TextField
 from django.db.models.functions import Cast
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import as_moment
 from django_outbox.databases.columns import with_reason
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.foundation.logs.error_details import error_message
@@ -184,7 +186,7 @@ def _archived(row: dict[str, Any]) -> ArchivedMessage:
     if row["topic"].startswith(f"{MAIL}."):
         row["headers"].pop(RECIPIENTS_HEADER, None)  # A tag in an archive could never be removed.
     for name in _TIMES:
-        row[name] = None if row[name] is None else as_utc(row[name])
+        row[name] = None if row[name] is None else as_moment(row[name], connections[outbox_alias()])
     if row["event_id"] is not None:
         return ArchivedReceivedMessage(**row)
     return ArchivedMessage(**{each.name: row[each.name] for each in fields(ArchivedMessage)})

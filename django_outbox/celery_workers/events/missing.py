@@ -15,7 +15,12 @@ from django_outbox.brokers.rabbitmq.sole_subscription import SoleSubscription
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.celery_workers.events.reader_lease import in_outbox
 from django_outbox.context import fitted
-from django_outbox.databases.clock import as_microseconds, as_parameter, as_utc, read_clock
+from django_outbox.databases.clock import (
+    as_microseconds,
+    as_moment,
+    as_parameter,
+    read_clock,
+)
 from django_outbox.databases.connection_cache import in_background, tenants_connection
 from django_outbox.databases.outboxes import OutboxTable, all_outboxes
 from django_outbox.deliveries.gaps import edit_series, note_count
@@ -126,13 +131,14 @@ def _last_uncounted(queue: str, alias: str) -> int:
     processes = ConsumerProcess.objects.using(alias).order_by("-seen_at")
     rows = UncountedQueue.objects.using(alias)  # Its row outlasts the heartbeat.
     name = fitted(queue)
+    connection = connections[alias]
     for seen_at, stopped_at, reports in processes.values_list("seen_at", "stopped_at", "reports"):
         if any(each.get("queue") == queue and not each.get("has_series") for each in reports):
             # A killed process has run for a while after its last heartbeat, but not beside this reader.
-            latest = as_utc(seen_at) + (_SKEW if stopped_at else CONSUMER_SILENCE)
-            ended = as_parameter(min(latest, read_clock(alias)), connections[alias])
+            latest = as_moment(seen_at, connection) + (_SKEW if stopped_at else CONSUMER_SILENCE)
+            ended = as_parameter(min(latest, read_clock(alias)), connection)
             if not rows.filter(queue=name, read_until__gt=seen_at).exists():
                 rows.update_or_create(queue=name, defaults={"read_until": ended})
             break
     last = rows.filter(queue=name).values_list("read_until", flat=True).first()
-    return as_microseconds(last) // 1000 if last else 0
+    return as_microseconds(as_moment(last, connection)) // 1000 if last else 0

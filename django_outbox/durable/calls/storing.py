@@ -19,6 +19,7 @@ from uuid import UUID, uuid7
 from weakref import proxy
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
+from django.db import connections
 from django.db.models import QuerySet
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
@@ -31,7 +32,7 @@ from django_outbox.brokers.celery.state import calls_to_hold
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
-from django_outbox.databases.clock import DatabaseNow, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.rows import NewMessage
 from django_outbox.durable.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.durable.calls.keys import KEY_OPTION, KeyedCall
@@ -356,7 +357,7 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
         return True
     if expires is None:
         return False
-    due = as_utc(waiting.available_at)
+    due = as_moment(waiting.available_at, connections[waiting._state.db or outbox_alias()])
     return limit is None or expires < limit or expires <= due
 
 

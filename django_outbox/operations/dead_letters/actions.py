@@ -8,9 +8,10 @@ from datetime import datetime
 from time import monotonic
 from typing import Any, Final, Protocol
 
+from django.db import connections
 from django.db.models import Count, Max, QuerySet
 
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.recovery.rules import RULES, Rule, Verb
 from django_outbox.deliveries.recovery.stages import Stage
 from django_outbox.foundation.logs import message_count_text
@@ -169,7 +170,7 @@ def groups_of(
             reason=row[error],
             task=row.get(task, ""),
             number=row["number"],
-            latest=row["latest"] and as_utc(row["latest"]),
+            latest=row["latest"] and as_moment(row["latest"], connections[matching.db]),
         )
         for row in grouped.order_by("-number", "topic")[:GROUPS]
     )

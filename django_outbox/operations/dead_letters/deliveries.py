@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from uuid import UUID
 
+from django.db import connections
 from django.db.models import Count, QuerySet
 
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.loading import messages_of
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
@@ -157,12 +159,13 @@ def queue_of(destination: Destination) -> str:
 
 
 def _letter(delivery: Delivery, message: Message | None) -> DeadLetter:
+    connection = connections[delivery._state.db or outbox_alias()]
     return DeadLetter(
         id=delivery.message_id,
         topic=delivery.topic,
         reason=delivery.last_error,
         queue="",
-        given_up_at=delivery.finished_at and as_utc(delivery.finished_at),
+        given_up_at=delivery.finished_at and as_moment(delivery.finished_at, connection),
         cause=delivery.last_cause,
         headers={},
         body=b"" if message is None else message.body.encode(),

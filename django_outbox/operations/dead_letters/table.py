@@ -12,11 +12,12 @@ from typing import Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, read_clock
 from django_outbox.exceptions import OutboxError
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
@@ -146,7 +147,10 @@ class DeadLetterTable:
             matching=total,
             causes=tuple(causes.most_common(GROUPS)),
             next_after=next_after,
-            moved_until=max((as_utc(moved_at) for *_, moved_at in by_cause), default=None),
+            moved_until=max(
+                (as_moment(moved_at, connections[matching.db]) for *_, moved_at in by_cause),
+                default=None,
+            ),
         )
 
     def reasons(
@@ -158,7 +162,8 @@ class DeadLetterTable:
         for key, reason, number, first, last in rows.annotate(
             Count("id"), Min("dead_at"), Max("dead_at")
         ):
-            yield names[key], reason, number, as_utc(first), as_utc(last)
+            since, latest = (as_moment(each, connections[rows.db]) for each in (first, last))
+            yield names[key], reason, number, since, latest
 
     def change(
         self,

@@ -13,7 +13,8 @@ from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.clock import as_parameter, as_utc, read_clock
+from django_outbox.databases import alias_for
+from django_outbox.databases.clock import as_moment, as_parameter, read_clock
 from django_outbox.deliveries import placeholders
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
@@ -206,7 +207,9 @@ def letter_without_body(row: StoredDeadLetter) -> DeadLetter:
         topic=row.topic,
         reason=row.reason,
         queue=row.original_queue,
-        given_up_at=as_utc(row.dead_at),
+        given_up_at=as_moment(
+            row.dead_at, connections[row._state.db or alias_for(StoredDeadLetter)]
+        ),
         cause=row.cause,
         row_id=row.id,
         stored_task=row.task,

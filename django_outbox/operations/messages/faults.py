@@ -13,6 +13,7 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
 
+from django.db import connections
 from django.db.models import (
     Count,
     Max,
@@ -26,7 +27,7 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, Concat, Left, StrIndex
 
 from django_outbox.databases import alias_for
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_moment
 from django_outbox.foundation.logs.text import SHOWN_ERROR_LENGTH
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.models import Delivery, DestinationKind, ProcessedMessage, StoredFailure
@@ -124,7 +125,8 @@ def fault_groups(rows: QuerySet[Delivery], *, by_task: bool = True) -> list[Faul
     for own_kind, own_name, topic, text, cause, number, *times in counted:
         task = by_task and own_kind == DestinationKind.CONSUMER and task_of(topic)
         kind, name = (TASK, task) if task else (own_kind, own_name)
-        fault, (since, latest) = Fault.parse(text, cause), (it and as_utc(it) for it in times)
+        fault = Fault.parse(text, cause)
+        since, latest = (it and as_moment(it, connections[rows.db]) for it in times)
         parts[kind, name, fault].append(FaultGroup(kind, name, fault, number, since, latest))
     return largest_first(map(_merged, parts.values()))
 

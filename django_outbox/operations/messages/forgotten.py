@@ -19,6 +19,7 @@ from enum import Enum, auto
 from functools import cache
 from uuid import UUID
 
+from django.db import connections
 from django.db.models import OuterRef, Q, QuerySet
 from django.utils.translation import gettext, ngettext
 
@@ -28,7 +29,7 @@ from django_outbox.consumers.inbox import remembered
 from django_outbox.consumers.ownership import adopted_at
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
 from django_outbox.databases.bounded import has_none
-from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, read_clock
 from django_outbox.deliveries import conditions
 from django_outbox.deliveries.destinations import (
     database_publishers,
@@ -381,7 +382,8 @@ def without_bodies(rows: OutboxMessageQuerySet) -> Iterator[tuple[Message, datet
         )
         # The inbox rows of a received event are kept from its arrival on, whatever its own time is.
         stored = as_stored(message, row.event_id, row.source, None)
-        yield replace(stored, created_at=as_utc(row.created_at)), row.published_at
+        created_at = as_moment(row.created_at, connections[rows.db])
+        yield replace(stored, created_at=created_at), row.published_at
 
 
 class _History:

@@ -19,12 +19,13 @@ from math import inf
 from time import monotonic
 from typing import Any, NamedTuple
 
+from django.db import connections
 from django.db.models import Case, F, Max, Min, Q, QuerySet, When
 from django.db.models.functions import Substr
 
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
-from django_outbox.databases.clock import DatabaseNow, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 #: The number of rows that one query scans.
@@ -299,7 +300,7 @@ def _row_at(alias: str, moment: datetime) -> int:
     while high - low > NEAR:
         middle = (low + high) // 2
         found = rows.filter(id__gt=middle).first()
-        if found is not None and as_utc(found[1]) < moment:
+        if found is not None and as_moment(found[1], connections[alias]) < moment:
             low = middle
         else:
             high = middle

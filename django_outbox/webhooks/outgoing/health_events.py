@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django.db import connections
+
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_moment
 from django_outbox.event_types.registry import event_type
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.foundation.logs import class_name
@@ -90,11 +92,12 @@ def announce(
     )
     if not webhook_settings().health_events or retired.exists():
         return
+    since = health.failing_since
     payload = {
         "endpoint_id": endpoint_id,
         "owner": owner.owner,
         "owner_model": owner.owner_model,
-        "failing_since": health.failing_since and as_utc(health.failing_since),
+        "failing_since": since and as_moment(since, connections[retired.db]),
         "failures": health.failures,
         "last_error": health.last_error,
         "disabled_reason": health.disabled_reason,

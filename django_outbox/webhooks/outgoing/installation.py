@@ -9,7 +9,7 @@ from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import settings_problems
-from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.deliveries.lifecycle import may_be_pruned
 from django_outbox.deliveries.runners import Runner, describe_runner, register_runner
 from django_outbox.foundation.orm.tables import has_table
@@ -100,7 +100,8 @@ def _expired_deletions(alias: str) -> QuerySet[OwnerDeletion] | None:
         status__in=(Status.PENDING, Status.DEAD, Status.DISCARDED), topic__in=webhook_topics()
     )
     if first := unpublished.aggregate(first=Min("created_at"))["first"]:
-        return rows.filter(deleted_at__lt=as_parameter(as_utc(first), connections[alias]))
+        connection = connections[alias]
+        return rows.filter(deleted_at__lt=as_parameter(as_moment(first, connection), connection))
     return rows
 
 

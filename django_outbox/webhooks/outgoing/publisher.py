@@ -12,7 +12,8 @@ from django.db import Error as DatabaseError
 from django.db import connections, router
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import as_moment, as_utc
 from django_outbox.databases.outboxes import has_tables_of
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
@@ -245,7 +246,11 @@ def _unconverted_endpoints(messages: Sequence[Message], alias: str) -> dict[UUID
 
 def _enqueued_at(message: Message | OutboxMessage) -> datetime:
     """Return when the message was enqueued. One that was never stored counts as newer than everything."""
-    return as_utc(message.created_at) if message.created_at else datetime.max.replace(tzinfo=UTC)
+    if not message.created_at:
+        return datetime.max.replace(tzinfo=UTC)
+    if isinstance(message, OutboxMessage):
+        return as_moment(message.created_at, connections[message._state.db or outbox_alias()])
+    return as_utc(message.created_at)
 
 
 def _deletions_of(
@@ -255,7 +260,8 @@ def _deletions_of(
     found: dict[OwnerKey, list[tuple[str | None, datetime]]] = defaultdict(list)
     for chunk in chunks(sorted({key.owner for key in owners})):
         for row in OwnerDeletion.objects.using(alias).filter(owner__in=chunk):
-            found[OwnerKey(row.owner_model, row.owner)].append((row.tenant, as_utc(row.deleted_at)))
+            deleted_at = as_moment(row.deleted_at, connections[alias])
+            found[OwnerKey(row.owner_model, row.owner)].append((row.tenant, deleted_at))
     return found
 
 
@@ -336,8 +342,7 @@ def _endpoints_of(
                 is_unconverted = True
             elif owner and not model and topics_of_models:
                 is_unconverted = conversion.has_received(topics_of_models, alias, pk, created_at)
-            end = retired_at and as_utc(retired_at)
-            found[audience].append(
-                _Subscription(pk, topics, ordered, as_utc(created_at), end, is_unconverted)
-            )
+            start = as_moment(created_at, connections[alias])
+            end = retired_at and as_moment(retired_at, connections[alias])
+            found[audience].append(_Subscription(pk, topics, ordered, start, end, is_unconverted))
     return found

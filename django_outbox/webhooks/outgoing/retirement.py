@@ -29,7 +29,7 @@ from django.db.models.signals import class_prepared, post_delete, post_save
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, outbox_alias
-from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.outboxes import other_owner
 from django_outbox.databases.rows import chunks
@@ -265,7 +265,7 @@ def _unpublished_events(alias: str, tenant: str) -> Iterator[list[Message]]:
                 schema_version=row.schema_version,
                 aggregate_type=row.aggregate_type,
                 aggregate_id=row.aggregate_id,
-                created_at=as_utc(row.created_at),
+                created_at=as_moment(row.created_at, connections[alias]),
             )
             for row in rows.filter(id__in=chunk)
             if isinstance(row.headers, dict) and row.headers.get(TENANT_HEADER) == tenant

@@ -7,13 +7,14 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 
+from django.db import connections
 from django.db.models import Count, F, Q
 from django.db.models.functions import Coalesce, Greatest
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.databases import database_for
-from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_moment, read_clock
 from django_outbox.foundation.logs.times import in_words
 from django_outbox.foundation.orm.tables import has_table
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
@@ -99,8 +100,8 @@ class WebhookStatus(StatusExtension):
         senders = [each for each in stats.consumers if each.sends_webhooks]
         figures = _Figures(
             counts,
-            _age(unserved.values_list("since", flat=True).first(), now),
-            _age(min(filter(None, firsts), default=None), now),
+            _age(unserved.values_list("since", flat=True).first(), now, database),
+            _age(min(filter(None, firsts), default=None), now, database),
             senders,
         )
         row = flow_row(_KEY, database, max(figures.unserved, figures.oldest))
@@ -140,8 +141,10 @@ class WebhookStatus(StatusExtension):
         yield Gauge("webhook_oldest_seconds", text, (), {(): figures.oldest.total_seconds()})
 
 
-def _age(moment: datetime | None, now: datetime) -> timedelta:
-    return timedelta(0) if moment is None else max(now - as_utc(moment), timedelta(0))
+def _age(moment: datetime | None, now: datetime, alias: str) -> timedelta:
+    if moment is None:
+        return timedelta(0)
+    return max(now - as_moment(moment, connections[alias]), timedelta(0))
 
 
 def _button(**query: str) -> Button:

@@ -200,7 +200,6 @@ def test_an_alias_in_another_time_zone_than_utc_is_reported(
     (message,) = [m for m in run_checks() if m.id == "django_outbox.W013"]
     assert "'other'" in message.msg
     assert "Europe/Istanbul" in message.msg
-    assert "max_rate" in message.msg
 
 
 def test_an_alias_in_utc_is_no_problem(database, add_database, write_to, ids):

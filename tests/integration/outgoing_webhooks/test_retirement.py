@@ -16,9 +16,12 @@ from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
-from tests.support.databases import on_every_database
+from tests.support.databases import on_databases, on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
+from tests.support.time_zones import other_zone
 from tests.support.webhooks import place, send
+
+__all__ = ["other_zone"]
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +49,18 @@ def test_a_successor_inherits_nothing(endpoint, receiver, model_owners, settings
     assert not webhooks.endpoints_of(successor).exists()
     assert webhooks.endpoints_of(Group(pk=7)).exists()
     assert received(receiver) == [("/old", "closed"), ("/old", "earlier")]
+
+
+@on_databases("mysql", "sqlite")
+def test_an_endpoint_gets_the_events_of_its_lifetime_in_any_time_zone(
+    other_zone, endpoint, receiver, model_owners
+):
+    endpoint(owner=user())
+    place(7, "earlier")
+    User.objects.all().delete()
+    user()
+    place(7, "of the successor")
+    assert received(receiver) == [("/", "earlier")]
 
 
 def test_a_successor_in_the_same_transaction_inherits_nothing(endpoint, receiver, model_owners):
