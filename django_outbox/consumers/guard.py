@@ -47,7 +47,7 @@ from django_outbox.exceptions import (
 from django_outbox.foundation.background import register_at_fork
 from django_outbox.messages import Message
 from django_outbox.runtime.limits import Call, process, running_in
-from django_outbox.runtime.stop import is_in_command, log_handlers
+from django_outbox.runtime.stop import is_in_celery, is_in_command, log_handlers
 
 _REENTRANT_LOCK: Final = type(threading.RLock())
 _LEFT_OPEN: Final = (
@@ -111,7 +111,7 @@ def restoring_state(
         note_failure()
         closed = _closed_in_transaction(call)
         _clean_up(call, depths, language, zone)
-        if is_interrupt(error) and (process.is_owned or is_in_command()):
+        if is_interrupt(error) and (process.is_owned or is_in_command() or is_in_celery.get()):
             # The command handles Ctrl-C itself, so this is a failure of the handler.
             raise HandlerInterrupted().with_traceback(error.__traceback__) from error
         is_symptom = isinstance(error, DatabaseError) or lost_connection(error)

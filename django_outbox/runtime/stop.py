@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -30,6 +31,8 @@ FLUSH_TIMEOUT: Final = 5.0
 #: Seconds between two checks of whether the parent process is still running.
 _PARENT_INTERVAL: Final = 0.25
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+#: Whether a Celery worker is running the handlers. Like our commands, it handles the stop signals itself.
+is_in_celery: Final = ContextVar("django_outbox_in_celery", default=False)
 
 
 class StopFlag:

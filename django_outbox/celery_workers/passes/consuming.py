@@ -23,6 +23,7 @@ from django_outbox.celery_workers.heartbeats.job_reports import (
 from django_outbox.celery_workers.passes.finding import NamedLanes
 from django_outbox.celery_workers.passes.waking import Waker
 from django_outbox.consumers.registry import Consumer
+from django_outbox.databases import set_to
 from django_outbox.databases.connection_cache import are_shared, borrowed_connection
 from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver, lanes_served
 from django_outbox.deliveries.leases import querying
@@ -31,6 +32,7 @@ from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.foundation.background.agenda import Track, agenda
+from django_outbox.runtime.stop import is_in_celery
 from django_outbox.runtime.ticker import call_logged
 from django_outbox.tenants import in_served_outbox
 from django_outbox.transports import Worker
@@ -164,7 +166,8 @@ class RouteWorker(ClaimObserver):
         current = _Slice(self._worker, ends, call_id)
         self._slice = current
         try:
-            count = self._worker.handle_due(current, self._max_messages)
+            with set_to(is_in_celery, True):
+                count = self._worker.handle_due(current, self._max_messages)
         finally:
             if self._claimer.gate.has_unreleased:
                 self._release_later()

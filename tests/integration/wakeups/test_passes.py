@@ -1,5 +1,6 @@
 """What one wake-up does, and what it costs."""
 
+from contextlib import suppress
 from itertools import count
 
 import pytest
@@ -16,7 +17,7 @@ from django_outbox.models import paused as state
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
-from tests.support.deliveries import book, booked, send
+from tests.support.deliveries import book, booked, send, states
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 
 pytestmark = pytest.mark.usefixtures("no_hurry")
@@ -54,6 +55,19 @@ def test_a_pass_runs_the_consumers_that_have_its_route(shop, options, shares):
     assert (booked(), booked("audit")) == ([1] * shares, [1])
     shop.work()
     assert booked() == [1]
+
+
+def test_a_keyboard_interrupt_of_a_handler_counts_as_its_attempt(shop):
+    @shop.task(max_attempts=1)
+    def interrupt(message):
+        if message.payload["n"] == 1:
+            raise KeyboardInterrupt
+        book(message)
+
+    send(1, 2)
+    with suppress(KeyboardInterrupt):  # It would end the whole test run.
+        shop.work()
+    assert states() == [("dead", 1), ("done", 1)]
 
 
 def test_the_consumers_of_another_route_share_one_wake_up(shop):
