@@ -36,7 +36,7 @@ from django.db.models import Exists, F, OuterRef, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database
-from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
+from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.rows import NewMessage
 from django_outbox.deliveries.destinations import misses_a_subscriber
@@ -145,10 +145,14 @@ def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
         raise NotSupportedError(_NOT_ON_MONGODB)
     transaction = nullcontext() if database.is_in_transaction else database.atomic()
     with transaction:
-        if not database.connection.features.has_select_for_update:
-            # SQLite locks the database at a transaction's first write, even if no row changes.
-            _keys(database).filter(pk="").update(used_at=F("used_at"))
+        _lock_sqlite(database)
         return work(database)
+
+
+def _lock_sqlite(database: Database) -> None:
+    """Write before the first read, because SQLite waits for its lock only then. No row changes."""
+    if not database.connection.features.has_select_for_update:
+        _keys(database).filter(pk="").update(used_at=F("used_at"))
 
 
 def _message_id_of(message: object) -> UUID:
@@ -243,7 +247,7 @@ def write_with_key(
     if waiting is not None and outcome is KeyOutcome.DROPPED:
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
         if expires_first is None:
-            expires_first = partial(_task_expires_first, row=row, stored=stored)
+            expires_first = partial(_task_expires_first, database, row=row, stored=stored)
         if _is_of_other_tenant(waiting):
             outcome = KeyOutcome.NEW
             waiting = None
@@ -294,12 +298,14 @@ def _is_due_later(
     return as_moment(waiting.available_at, database.connection) > max(wanted, now) + _CLOCK_SKEW
 
 
-def _task_expires_first(waiting: OutboxMessage, row: NewMessage, stored: MessageKey) -> bool:
+def _task_expires_first(
+    database: Database, waiting: OutboxMessage, row: NewMessage, stored: MessageKey
+) -> bool:
     """Return whether ``waiting`` is a Django task whose deadline is earlier than that of ``row``."""
     if not waiting.topic.startswith(f"{DJANGO_TASKS}."):
         return False
-    enqueued_at = as_utc(waiting.created_at)
-    now = as_utc(stored.used_at)
+    enqueued_at = as_moment(waiting.created_at, database.connection)
+    now = as_moment(stored.used_at, database.connection)
     return expires_before(waiting.payload, enqueued_at, json.loads(row.payload), now)
 
 
@@ -421,6 +427,7 @@ def _lock_key(database: Database, name: str) -> MessageKey:
     The row's ``used_at`` is the current time.
     """
     __traceback_hide__ = True
+    _lock_sqlite(database)
     digest, *older = _digests(database, name)
     names_target = database.connection.features.supports_update_conflicts_with_target
     now: Any = DatabaseNow()

@@ -48,7 +48,6 @@ from django_outbox.foundation.libraries.names import STORED_CALLS
 from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message, read_json
 from django_outbox.messages.cloudevents import TRACE_HEADERS
 from django_outbox.messages.routing import (
-    CALL_KINDS,
     CELERY_TASKS,
     DURABLE_TASKS,
     Kind,
@@ -268,9 +267,6 @@ class NewCall:
             own = OutboxMessage.objects.using(database.alias).filter(message_id=row.message_id)
             own.update(revoked_at=DatabaseNow())
         if keyed is not None and stored.key_outcome is not None:
-            if stored.kind not in CALL_KINDS:
-                reason = f"is in use by a {stored.topic!r} message. Choose another name."
-                raise InvalidKey(row.topic, "key", reason)
             keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
 
 
@@ -349,8 +345,6 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
     ``limit`` is None for never.
     """
     __traceback_hide__ = True
-    if waiting.kind not in CALL_KINDS:
-        return False
     try:
         expires = call_in(waiting).expires
     except EncryptionError:  # It may never be sent either.
