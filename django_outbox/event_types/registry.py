@@ -21,12 +21,12 @@ from django_outbox.event_types.adapters import (
     refuse_annotations_beside_schema,
     schema_of,
 )
-from django_outbox.event_types.model_schemas import compile_for_model
 from django_outbox.event_types.schemas import CompiledSchema, Schema
 from django_outbox.event_types.sealed_member import BodyEncoder
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.exceptions import InvalidReceivedPayload, OutboxError, UnknownSchemaVersion
 from django_outbox.messages.routing import form_problem
+lazy from django_outbox.event_types.model_schemas import compile_for_model
 
 #: The schema of an encrypted field: an object that wraps a JWE in compact form (RFC 7516).
 SEALED_MEMBER: Schema = {
