@@ -67,7 +67,7 @@ class Replace(_Key):
 class Unique(_Key):
     """A ``key`` for ``enqueue`` that drops the new message if one of the same name is waiting.
 
-    Only a message of the same topic or task counts. If it is due later, the new one replaces it.
+    Only a message of the same topic or task counts.
 
     A message is waiting until a relay first attempts to publish it. On the database transport, it
     is waiting until a consumer first starts to handle it.

@@ -65,8 +65,6 @@ __all__ = ["cancel"]
 
 logger = get_logger(__name__)
 
-#: How far the clocks that compute two due times may differ.
-_CLOCK_SKEW: Final = timedelta(seconds=1)
 #: In the row of an earlier message, this many decimal digits replace the end of the key's digest.
 _OWN_DIGITS: Final = 12
 _NOT_ON_MONGODB = (
@@ -223,8 +221,7 @@ def write_with_key(
     message that is waiting under the same key is left unchanged.
 
     ``expires_first`` returns whether a waiting message would expire before the new one. If so,
-    ``Unique`` replaces it, because otherwise neither might be sent. It also replaces one that is due
-    later than the new one.
+    ``Unique`` replaces it, because otherwise neither might be sent.
 
     Return the new message, or the waiting message if ``Unique`` dropped the new one. The result has
     its ``key_outcome`` attribute set. Return None if ``write`` did.
@@ -251,7 +248,7 @@ def write_with_key(
         if _is_of_other_tenant(waiting):
             outcome = KeyOutcome.NEW
             waiting = None
-        elif expires_first(waiting) or _is_due_later(database, waiting, row, stored):
+        elif expires_first(waiting):
             outcome = KeyOutcome.REPLACED
             row = _due_no_later(database, row, stored, waiting)
         elif misses_a_subscriber(waiting, database.alias):
@@ -288,14 +285,6 @@ def _log_shared_key(topic: str, replaced: str) -> None:
         replaced,
         extra={"event": "key_shared", "topic": topic},
     )
-
-
-def _is_due_later(
-    database: Database, waiting: OutboxMessage, row: NewMessage, stored: MessageKey
-) -> bool:
-    now = as_moment(stored.used_at, database.connection)
-    wanted = row.available_at or now + row.delay
-    return as_moment(waiting.available_at, database.connection) > max(wanted, now) + _CLOCK_SKEW
 
 
 def _task_expires_first(

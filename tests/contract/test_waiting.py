@@ -154,12 +154,9 @@ def test_replace_names_both_topics_if_it_cancels_a_message_of_another(caplog):
     assert [each.args for each in lines] == [(offline, online), (online, offline)]
 
 
-def test_unique_does_not_make_a_message_wait_for_a_later_one(database):
+def test_unique_keeps_a_message_that_is_due_later():
     put("tomorrow", Unique("k"), delay=24 * HOUR)
-    assert put("soon", Unique("k"), delay=HOUR).key_outcome is KeyOutcome.REPLACED
-    assert put("as soon", Unique("k"), delay=HOUR).key_outcome is KeyOutcome.DROPPED
-    assert put("now", Unique("k")).key_outcome is KeyOutcome.REPLACED
-    assert pending() == take(database) == ["now"]
+    assert put("now", Unique("k")).key_outcome is KeyOutcome.DROPPED
 
 
 @pytest.mark.parametrize("kind", [Replace, Unique])

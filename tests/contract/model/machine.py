@@ -137,10 +137,7 @@ class Outbox:
     def _enqueue(self, topic, aggregate=None, key=None, delay=None, expires=None):
         number, reference, family = next(self.numbers), self.reference, topic.partition(".")[0]
         name, options = key and topic, {"delay": delay} if delay else {}
-        is_delayed = bool(delay) and topic != TASK
-        expected = key and reference.key_outcome(
-            name, replaces=key is Replace, is_delayed=is_delayed
-        )
+        expected = key and reference.key_outcome(name, replaces=key is Replace)
         if topic == TASK:
             from django_outbox.django_tasks import enqueue_with_key, with_expiry
 

@@ -273,11 +273,9 @@ class Reference:
         }
         return states.get(tuple(sorted({each.status for each in deliveries})), "attempted")
 
-    def key_outcome(self, key, *, replaces, is_delayed):
+    def key_outcome(self, key, *, replaces):
         if key not in self.latest_with_key:
             return "new"
-        entry = self.entries.get((OUTBOX, self.latest_with_key[key]))
-        replaces |= bool(entry and entry.is_delayed and not is_delayed)  # It is due later.
         replaces |= self.messages[self.latest_with_key[key]].has_deadline  # It would expire first.
         outcomes = {
             "waiting": "replaced" if replaces else "dropped",

@@ -55,16 +55,15 @@ def test_keys_replace_and_drop_even_outside_a_transaction(add):
     assert [each["id"] for each in sent(add)] == [second.result.id] == [third.result.id]
 
 
-def test_unique_does_not_drop_a_call_for_another_task_or_a_later_call(add):
+def test_unique_does_not_drop_a_call_for_another_task(add):
     @add.app.task(name="calls.other", shared=False)
     def task():
         pass
 
-    send_with_key(add.s(1, 1).set(countdown=3600), Unique("k"))
+    first = send_with_key(add.s(1, 1), Unique("k"))
     other = send_with_key(task.s(), Unique("k"))
-    now = send_with_key(add.s(1, 1), Unique("k"))
-    assert (other.outcome, now.outcome) == (KeyOutcome.NEW, KeyOutcome.REPLACED)
-    assert {each["id"] for each in sent(add)} == {other.result.id, now.result.id}
+    assert other.outcome is KeyOutcome.NEW
+    assert {each["id"] for each in sent(add)} == {first.result.id, other.result.id}
 
 
 def test_max_wait_shortens_the_countdown_for_the_worker_too(add):
