@@ -161,10 +161,20 @@ class Project:
         self.expected.cancel(cancel(self.memory.message_id))
 
     def unique(self):
-        self.expected.unique(self._send(len(self.expected.later) + 1, Unique(KEY)))
+        self.expected.unique(self._send_later(Unique(KEY)))
 
     def replace(self):
-        self.expected.replace(self._send(len(self.expected.later) + 1, Replace(KEY)))
+        self.expected.replace(self._send_later(Replace(KEY)))
+
+    def _send_later(self, key):
+        """The key must see one topic. Number 0 has its own only so that commands can select it."""
+        first = OutboxMessage.objects.filter(message_id=self.memory.message_id)
+        topic = first.values_list("topic", flat=True).first() or ""
+        first.update(topic=topic.replace(FIRST, LATER))
+        try:
+            return self._send(len(self.expected.later) + 1, key)
+        finally:
+            first.update(topic=topic)
 
     # Processes and time.
 
