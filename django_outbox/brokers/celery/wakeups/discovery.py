@@ -47,7 +47,7 @@ _importing = threading.local()
 
 def project_tasks() -> ProjectTasks:
     """Return the app's tasks that get deliveries. The first call imports the task modules."""
-    app = project_app()
+    app = project_app().loader.app  # The setting may name a proxy, such as current_app.
     earlier = _by_app.get(app, ProjectTasks())
     is_current = earlier.is_imported and earlier.task_count == len(app.tasks)
     if is_current or getattr(_importing, "is_on", False):  # A task module may look up a consumer.
