@@ -312,6 +312,8 @@ class ConsumerMixin:
         ``Retry``.
 
         As in Celery, the retry also happens if the task catches the exception.
+
+        :raises RejectMessage: It is given other arguments for the task, which an event cannot store.
         """
         attempt = getattr(self.request, "outbox_attempt", None)
         try:
@@ -340,6 +342,8 @@ class ConsumerMixin:
         is_outage = self._retries().means_outage(type(exc), refused_because(exc))
         if is_outage or _is_not_for_celery_to_retry(exc):
             raise kwargs["exc"]
+        if getattr(self.request, "outbox_is_event", False):
+            self._refuse_other_arguments(*args[:2], **kwargs)
         parent: Any = super()
         wait = self._seconds_until_retry(countdown, eta)
         hidden = {"argsrepr": ARGS_REPR, "kwargsrepr": KWARGS_REPR}
@@ -360,6 +364,16 @@ class ConsumerMixin:
             if attempt is not None:
                 attempt.is_out_of_retries = True
             raise
+
+    def _refuse_other_arguments(self, args: Any = None, kwargs: Any = None, **options: Any) -> None:
+        has_other_args = args is not None and [getattr(each, "id", None) for each in args] != [
+            each.id for each in self.request.args
+        ]
+        if has_other_args or kwargs:
+            raise RejectMessage(
+                "self.retry() cannot change the arguments of a consumer task, which would start again"
+                " with the same event. Read self.request.retries, or enqueue an event for the next step."
+            )
 
     def _seconds_until_retry(self, countdown: float | None, eta: datetime | None) -> Any:
         if countdown is not None:

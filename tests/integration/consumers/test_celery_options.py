@@ -194,3 +194,24 @@ def test_a_delivery_is_rolled_back_and_retried_although_the_handler_catches_the_
     shop.work()
     assert booked() == []
     assert list(Delivery.objects.values_list("status", "attempts")) == [("pending", 1)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [
+        (lambda message: {"kwargs": {"page": 2}}, "dead"),
+        (lambda message: {"args": [message, 2]}, "dead"),
+        (lambda message: {"args": [{"page": 2}]}, "dead"),
+        (lambda message: {"args": [message], "kwargs": {}}, "pending"),
+    ],
+)
+def test_a_retry_with_other_arguments_is_refused(shop, arguments, status):
+    @shop.task(bind=True)
+    def ledger(self, message, page=1):
+        book(message)
+        raise self.retry(countdown=600, **arguments(message))
+
+    send(1)
+    shop.work()
+    assert booked() == []
+    assert states() == [(status, 1)]
