@@ -24,6 +24,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.cut_statements import NoticingCutStatements
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.replies import checking_replies
@@ -103,7 +104,13 @@ def restoring_state(
     try:
         labelling = labelled_statements() if call.limit else nullcontext()
         replies = checking_replies(consumer)
-        with CheckedBeforeUse(known), labelling, set_to(refuses_blanks, True), replies:
+        with (
+            CheckedBeforeUse(known),
+            labelling,
+            set_to(refuses_blanks, True),
+            replies,
+            NoticingCutStatements(),
+        ):
             yield call
     except BaseException as error:
         if os.getpid() != pid:

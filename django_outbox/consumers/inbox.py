@@ -20,6 +20,7 @@ from django.db import connections
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.cursors import advance, advance_all, rewind
+from django_outbox.consumers.cut_statements import is_pools_time_limit
 from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.lost_connections import IDLED_OUT
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
@@ -85,8 +86,6 @@ from django_outbox.tenants import (
     unscoped,
 )
 
-#: The exceptions with which Celery's pools end a task. Their packages may not be installed.
-_POOLS_TIME_LIMITS = ("SoftTimeLimitExceeded", "gevent.timeout.Timeout")
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
@@ -472,7 +471,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(
                 Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT, exception=type(error)
             )
-        case _ if class_name(error).endswith(_POOLS_TIME_LIMITS):
+        case _ if is_pools_time_limit(error):
             return Failed(
                 Failure.RAISED,
                 class_name(error),

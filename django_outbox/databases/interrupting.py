@@ -105,6 +105,14 @@ def _only_rollback(action: int, operation: str | None, *_: object) -> int:
     return sqlite3.SQLITE_OK if is_rollback else sqlite3.SQLITE_DENY
 
 
+def is_in_mid_statement(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an exception has left PostgreSQL's driver waiting for a result. It then runs nothing."""
+    driver: Any = connection.connection if connection.vendor == "postgresql" else None
+    if driver is None or driver.closed:
+        return False
+    return bool(driver.info.transaction_status == _POSTGRESQL_ACTIVE)
+
+
 def has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the session is in a transaction, even in one that Django does not know about."""
     driver: Any = connection.connection

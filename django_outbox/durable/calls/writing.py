@@ -15,6 +15,7 @@ from django_outbox.databases.connection_cache import are_shared, shared_connecti
 from django_outbox.databases.errors import is_transient, is_unmigrated, lost_connection
 from django_outbox.databases.event_loops import is_async
 from django_outbox.databases.features import has_one_writer
+from django_outbox.databases.interrupting import is_in_mid_statement
 from django_outbox.durable.calls.bypass import Bypass
 from django_outbox.durable.calls.side_connection import (
     SideConnectionBusy,
@@ -67,6 +68,8 @@ def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Byp
     def commit() -> None:
         __traceback_hide__ = True
         nonlocal is_written
+        if is_in_mid_statement(database.connection):  # The task has caught its soft time limit.
+            database.connection.close()
         # An open connection may have ended while it was idle.
         may_reconnect = database.connection.connection is not None
         while not is_written:

@@ -13,6 +13,7 @@ from kombu.exceptions import EncodeError
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.consumers.commit import effect_transaction
+from django_outbox.consumers.cut_statements import NoticingCutStatements
 from django_outbox.consumers.early_commits import RefusingEarlyCommit
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, compat, set_to
@@ -57,7 +58,11 @@ class TaskTransaction:
             early_commit.begin([message])
             savepoint = database.begin_effect()
             self.has_begun = True
-            with set_to(uncommitted_consumer, run.task.name), TransactionGuard(database, _REMEDIES):
+            with (
+                set_to(uncommitted_consumer, run.task.name),
+                TransactionGuard(database, _REMEDIES),
+                NoticingCutStatements(),
+            ):
                 returned = ending_with_retry(run.task, function)
             if run.owed:
                 rows.CallRow(database, message.id).keep_returned(encoded_result(run, returned))

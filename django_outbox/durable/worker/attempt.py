@@ -77,6 +77,7 @@ from django_outbox.exceptions import (
     HandlerStopped,
     PartlyCommitted,
     PostponeMessage,
+    TimeLimitExceeded,
     UnknownTask,
     UnsafeWrite,
     is_interrupt,
@@ -469,7 +470,7 @@ def _ending_of(run: Run) -> Ending:
     # The task cannot know whether such a transaction was rolled back or committed. The inbox does.
     if (
         is_atomic(run.task)
-        and not isinstance(error, Reject)
+        and not isinstance(error, Reject | TimeLimitExceeded)
         and (lost_connection(error) or is_retryable(error) or _has_caught_deadlock(error))
     ):
         return Ending.LOST
