@@ -28,6 +28,7 @@ from django_outbox.idempotency.traits import (
     address_of,
     client_address,
     credentials_among,
+    selectors_of,
     traits_of,
 )
 from django_outbox.tenants import current_tenant, scope_of
@@ -78,20 +79,23 @@ class Owner:
         digest = self._digest(f"sender {fingerprint} {json.dumps([self._traits, address, host])}")
         return f"{self._content_digest(fingerprint)[:32]}{int(digest, 16) % 10**32:032}"
 
-    def bound_to_host(self, fingerprint: str) -> str:
-        """Return the fingerprint for this host name, which may select the data.
+    def bound_to_target(self, fingerprint: str) -> list[str]:
+        """Return the fingerprint, and then its forms for the headers and the host, which may select the data.
 
-        It is unchanged if a scope decides that, or if the host is an address, as a proxy may send.
-        The host is not in the key's digest, because a retry at an alias would then run the view again.
+        There are none if a scope decides that. An address, as a proxy may send, is no host name.
+        These are not in the key's digest, because a retry at an alias would then run the view again.
         """
         __traceback_hide__ = True
-        try:
+        targets = [json.dumps(headers)] if (headers := selectors_of(self._request)) else []
+        with suppress(DisallowedHost, KeyError):  # The request may also have no host at all.
             name, _port = split_domain_port(self._request.get_host())
-        except DisallowedHost, KeyError:  # The request may also have no host at all.
-            return fingerprint
-        if self._scope or _ADDRESS.fullmatch(name):
-            return fingerprint
-        return hashlib.sha256(f"{fingerprint} {name}".encode()).hexdigest()
+            if not _ADDRESS.fullmatch(name):
+                targets.append(name)
+        forms = [fingerprint]
+        if not self._scope:
+            for target in targets:
+                forms.append(hashlib.sha256(f"{forms[-1]} {target}".encode()).hexdigest())
+        return forms
 
     def digest_after(self, response: HttpResponse) -> str:
         """Return the digest that a client without a name has once it has the response's cookies."""

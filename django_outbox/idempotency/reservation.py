@@ -75,9 +75,8 @@ class Reservation:
         self._rows = StoredResponse.objects.using(alias)
         self._owner = owner
         self._fingerprint = fingerprint
-        self._at_host = owner.bound_to_host(fingerprint)
-        self._equal = (fingerprint, self._at_host)
-        """The fingerprints of this request's earlier attempts. The first is valid for any host."""
+        self._equal = owner.bound_to_target(fingerprint)
+        """The fingerprints of this request's earlier attempts. The first is valid for any host and headers."""
         self._sender = owner.sender_digest(fingerprint)
         self._has_checks = has_checks
         self._encrypts = should_encrypt(outbox_settings().seal_responses)
@@ -201,7 +200,7 @@ class Reservation:
         rows = [
             StoredResponse(
                 key_digest=digest,
-                fingerprint=self._at_host if digest == digests.own else self._fingerprint,
+                fingerprint=self._equal[-1] if digest == digests.own else self._fingerprint,
                 method=self._method,
                 status_code=status,
                 expires_at=DatabaseNow() + expires,

@@ -48,6 +48,11 @@ _NEUTRAL_COOKIE = re.compile(
 #: The variables in which a web server names a client that it has authenticated.
 _SERVER_VARIABLES = ("REMOTE_USER", "SSL_CLIENT_S_DN")
 _CREDENTIAL = re.compile(r"auth|token|jwt|key|secret|pass|credential|session", re.IGNORECASE)
+_SELECTOR = re.compile(
+    r"(.*-)?(tenant|org|organi[sz]ation|account|workspace|company|team|project|shop|store|site)"
+    r"(-?(id|uuid|slug|name|code))?",
+    re.IGNORECASE,
+)
 
 
 def traits_of(request: HttpRequest, new_cookies: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -66,6 +71,11 @@ def traits_of(request: HttpRequest, new_cookies: Mapping[str, str] | None = None
 def credentials_among(traits: dict[str, str]) -> list[str]:
     """Return the names of the traits that look like secrets."""
     return list(filter(_CREDENTIAL.search, traits))
+
+
+def selectors_of(request: HttpRequest) -> dict[str, str]:
+    """Return the headers whose names suggest that they choose the data on which a user acts."""
+    return {n: v for n, v in sorted(request.headers.items()) if _SELECTOR.fullmatch(n)}
 
 
 def client_address(request: HttpRequest) -> str:

@@ -75,6 +75,7 @@ class ViewTransaction:
         self._has_savepoint = False
         self._has_written_early = False
         self._counts_of_checks = 0
+        self._earlier_callbacks = 0
         self._depth = 0
         self._effect: str | None = None
 
@@ -109,6 +110,7 @@ class ViewTransaction:
             StoredResponse.objects.using(self.alias).filter(pk=0).update(method="")
         self._depth = compat.transaction_depth(self._connection) or 0
         self._effect = self._database.begin_effect()
+        self._earlier_callbacks = compat.commit_callbacks(self._connection)
         if self._has_checks:
             self._watch.waiting[self.alias] = self
         else:
@@ -144,6 +146,7 @@ class ViewTransaction:
                 self._has_savepoint = True
                 self._effect = self._database.begin_effect()
         self._writes.changes.clear()
+        self._earlier_callbacks = compat.commit_callbacks(self._connection)
 
     def pass_checks(self) -> None:
         """Note that whatever is written from now on is the view's work."""
@@ -155,9 +158,12 @@ class ViewTransaction:
             self._before_view(request)
 
     def has_written(self) -> bool:
-        """Return whether the view has made changes that can be committed."""
-        # On MySQL, a deadlock that the view has caught has undone them.
-        return bool(self._writes.changes) and not compat.had_errors(self._connection)
+        """Return whether the view has changes or ``on_commit`` callbacks that a commit would keep."""
+        has_callbacks = compat.commit_callbacks(self._connection) > self._earlier_callbacks
+        # On MySQL, a deadlock that the view has caught has undone the changes.
+        return bool(self._writes.changes or has_callbacks) and not compat.had_errors(
+            self._connection
+        )
 
     def judge(self, response: Any, *, may_be_undone: bool = False) -> None:
         """Mark the view's work for rollback if the view has failed.

@@ -248,6 +248,16 @@ def test_a_response_is_not_replayed_for_another_host(database, is_user):
     assert booked() == 1
 
 
+@pytest.mark.parametrize("header", ["X-Org", "X-Tenant-ID", "Stripe-Account"])
+def test_a_users_response_is_not_replayed_for_another_organisation(database, header):
+    client = Client()
+    client.force_login(get_user_model().objects.create(username="ada"))
+    post("/redirect", client=client, headers={header: "north"})
+    assert_problem(post("/redirect", client=client, headers={header: "south"}), 422, "reused")
+    assert REPLAYED in post("/redirect", client=client, headers={header: "north", "X-App": "2"})
+    assert booked() == 1
+
+
 @pytest.mark.parametrize(
     ("url", "hosts"),
     [

@@ -261,3 +261,19 @@ def test_a_statement_that_would_commit_a_part_of_the_view_is_refused(database):
     with pytest.raises(TransactionMisused):
         view(RequestFactory().post("/", headers={"Idempotency-Key": str(uuid4())}))
     assert take_entries() == []
+
+
+@pytest.mark.parametrize("status", [403, 409])
+def test_the_callback_of_a_view_that_returns_a_refusal_runs_once(status):
+    alerts = []
+
+    @idempotent_request
+    def view(request):
+        transaction.on_commit(lambda: alerts.append("sent"))
+        return HttpResponse(status=status)
+
+    headers = {"Idempotency-Key": str(uuid4())}
+    for _attempt in range(2):
+        request = RequestFactory().post("/x", b"1", content_type="text/plain", headers=headers)
+        assert view(request).status_code == status
+    assert alerts == ["sent"]
