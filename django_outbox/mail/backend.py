@@ -47,8 +47,8 @@ class EmailBackend(BaseEmailBackend):
         transaction. A database error inside a transaction is still raised. Errors in sending mail
         from ``mail_admins()`` are ignored.
     :param using: In ``MAILERS``, the alias of the mailer that really sends the mail.
-    :raises ImproperlyConfiguredOutbox: If other options, such as a password, are given. The relay
-        would not know them.
+    :raises ImproperlyConfiguredOutbox: If options other than ``timeout`` are given, such as a
+        password. The relay would not know them.
     """
 
     stores_in_outbox: ClassVar[bool] = True
@@ -63,6 +63,7 @@ class EmailBackend(BaseEmailBackend):
             for name in ("alias", "_ignore_unknown_kwargs")
             if name in options
         }
+        options.pop("timeout", None)  # It changes neither the mail nor its way.
         if given := sorted(name for name, value in options.items() if value is not None):
             raise ImproperlyConfiguredOutbox(
                 f"The outbox's e-mail backend does not accept {', '.join(given)}, because a relay sends"

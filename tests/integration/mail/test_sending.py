@@ -471,6 +471,10 @@ def test_credentials_for_one_mail_are_refused_instead_of_ignored(smtp):
     assert "hunter2" not in str(raised.value)
 
 
+def test_a_timeout_is_accepted(smtp):
+    assert mail.get_connection(timeout=5).send_messages([EmailMessage(to=[ADA])]) == 1
+
+
 def test_the_backend_refuses_mail_that_no_relay_would_send(database, outbox_settings):
     with pytest.raises(ImproperlyConfiguredOutbox, match="MAIL"):
         EmailBackend().send_messages([EmailMessage(to=[ADA])])
