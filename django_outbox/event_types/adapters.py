@@ -715,6 +715,32 @@ def refuse_annotations_beside_schema(definition: type[Any], fields: SensitiveFie
             )
 
 
+def refuse_overridden_annotations(kind: type[Any], seen: set[Any]) -> None:
+    """Raise ``ValueError`` if the class, or one inside it, redeclares a marked field without the mark."""
+    seen.add(kind)
+    for name, field_type, extras in _class_fields(kind):
+        is_excluded = any(getattr(each, "exclude", None) is True for each in extras)
+        if is_excluded or _own_keywords(field_type, extras):
+            continue
+        for base in kind.__mro__[1:]:
+            if any(n == name and any(_own_keywords(t, e)) for n, t, e in _class_fields(base)):
+                raise ValueError(
+                    f"{kind.__name__}.{name} lacks the x-gdpr annotation that it has in"
+                    f" {base.__name__}, so it would be sent in plaintext. Repeat the annotation, with"
+                    " False if the field is no longer personal."
+                )
+        for part in _parts(field_type, set()):
+            if isinstance(part, type) and part not in seen:
+                refuse_overridden_annotations(part, seen)
+
+
+def _own_keywords(field_type: Any, extras: Iterable[Any]) -> list[bool]:
+    """Return whether each x-gdpr keyword of a field is enabled, without those of the classes in it."""
+    annotations = [*extras, *_parts(field_type, set())]
+    own = [each for each in annotations if not isinstance(each, type)]
+    return [is_on for _, is_on in _gdpr_keywords_in(own)]
+
+
 def unprotected_field(kind: Any, tree: Any, is_protected: _IsProtected, at: str) -> str:
     """Return the path of a field that the payload's class marks but the topic does not protect.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache
 from typing import Any, Literal
@@ -19,6 +20,7 @@ from django_outbox.event_types.adapters import (
     has_schema,
     plain_payload,
     refuse_annotations_beside_schema,
+    refuse_overridden_annotations,
     schema_of,
 )
 from django_outbox.event_types.schemas import CompiledSchema, Schema
@@ -230,6 +232,9 @@ def _make(topic: str, version: int, definition: type[Any]) -> EventType:
     fields = SensitiveFields(schema)
     if has_schema(definition):
         refuse_annotations_beside_schema(definition, fields)
+    else:
+        with suppress(NameError):  # A base class may have unresolvable type hints.
+            refuse_overridden_annotations(definition, set())
     wire = compiled(fields.wire_schema(SEALED_MEMBER, sealed_secret))
     return EventType(
         topic, version, definition, schema, fields, clear, wire, aliases_of(definition)

@@ -137,6 +137,7 @@ class SensitiveFields:
                 " personal field instead."
             )
         self._refuse_half_marked()
+        self._refuse_marks_of_other_type()
 
     def members(self, payload: Any, mark: Mark) -> Iterator[Member]:
         """Yield the payload's fields that the schema marks with ``mark`` (personal or forbidden).
@@ -357,6 +358,22 @@ class SensitiveFields:
                         " (for example under 'not', 'contains' or 'propertyNames', or in an"
                         " unused definition). Annotate the field itself, under 'properties'"
                         " or 'items'."
+                    )
+
+    def _refuse_marks_of_other_type(self) -> None:
+        """Reject annotations under ``properties`` of an array, or under ``items`` of an object."""
+        for where, node, _ in schema_objects(self._schema):
+            for kind, wrong, right in (
+                ("array", "properties", "items"),
+                ("object", "items", "properties"),
+            ):
+                if id(node) not in self._reached or node.get("type") not in (kind, [kind, "null"]):
+                    continue
+                has_marks = self.position(list(_subschemas(node, [wrong]))).marks_below
+                if has_marks and right not in node:
+                    raise ValueError(
+                        f"at '#{where}': the x-gdpr annotations under {wrong!r} have no effect,"
+                        f" because the type is {kind!r}. Put them under {right!r}."
                     )
 
     def _refuse_half_marked(self) -> None:

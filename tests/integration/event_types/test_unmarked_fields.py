@@ -16,6 +16,7 @@ from pydantic.json_schema import SkipJsonSchema
 from django_outbox import Event, Message, enqueue, enqueue_many
 from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
+from django_outbox.event_types.registry import InvalidEventType
 from django_outbox.exceptions import InvalidPayload, UnknownTopic
 from django_outbox.models import OutboxMessage
 from tests.support.registries import forget_event_type
@@ -302,3 +303,52 @@ def test_a_serializer_cannot_write_a_whole_secret_in_plaintext(register, when_us
     register(Login)
     assert "writes the secret /token" in refusal(InvalidPayload, Login(token=SECRET))
     assert SECRET not in stored(Login(marked=SECRET, card=SECRET))
+
+
+class Traveller(pydantic.BaseModel):
+    passport: str = pydantic.Field(json_schema_extra=MARK)
+
+
+class ShortTraveller(Traveller):
+    passport: str = pydantic.Field(max_length=50)
+
+
+class Journey(pydantic.BaseModel):
+    travellers: list[ShortTraveller]
+
+
+class Member(msgspec.Struct):
+    passport: Annotated[str, msgspec.Meta(extra_json_schema=MARK)]
+
+
+class OptionalMember(Member):
+    passport: str | None = None
+
+
+@pytest.mark.parametrize("definition", [ShortTraveller, Journey, OptionalMember])
+def test_a_subclass_cannot_lose_a_mark_by_redeclaring_the_field(register, definition):
+    with pytest.raises(InvalidEventType, match=r"\.passport lacks the x-gdpr annotation"):
+        register(definition)
+
+
+def test_a_redeclared_field_is_accepted_if_it_or_its_parent_says_what_it_is(register):
+    class Public(Traveller):
+        passport: str = pydantic.Field(json_schema_extra={"x-gdpr-sensitive": False})
+
+    class Trip(pydantic.BaseModel):
+        guide: Public
+        traveller: ShortTraveller = pydantic.Field(json_schema_extra=MARK)
+
+    register(Trip)
+    with transaction.atomic():
+        enqueue(Trip(guide=Public(passport="none"), traveller=ShortTraveller(passport=SECRET)))
+    assert SECRET not in json.dumps(OutboxMessage.objects.get().payload)
+
+
+@pytest.mark.parametrize(
+    "slip",
+    [{"type": "array", "properties": {"passport": MARK}}, {"type": "object", "items": PERSON}],
+)
+def test_a_mark_under_the_keyword_of_another_type_is_refused(register, slip):
+    with pytest.raises(InvalidEventType, match="have no effect"):
+        register({"properties": {"travellers": slip}})
