@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from django.db.models import Q, QuerySet
 
-from django_outbox.consumers.stale import log_stale, source_of
+from django_outbox.consumers.stale import log_stale, shares_change, source_of
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.messages import Message
@@ -131,6 +131,8 @@ def _advance_locked(
             is_fresh = cursor.raise_to(message.sequence)
             if is_fresh:
                 moved.add(cursor)
+            elif message.sequence == cursor.sequence and shares_change(alias, consumer, message):
+                is_fresh = True
             else:
                 dropped.append((message, cursor.sequence))
         passed.append(is_fresh)

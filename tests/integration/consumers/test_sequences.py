@@ -29,11 +29,11 @@ def handled(database, caplog):
         yield seen
 
 
-def receive(name, *sequences, customer="ada@example.com"):
+def receive(name, *sequences, customer="ada@example.com", topic="customer.changed"):
     messages = [
         Message(
             id=uuid4(),
-            topic="customer.changed",
+            topic=topic,
             body="{}",
             aggregate_type="customer",
             aggregate_id=customer,
@@ -65,6 +65,16 @@ def test_a_stale_message_is_logged_as_info_and_a_repeated_sequence_as_an_error(n
     events = [(each.event, each.levelname) for each in caplog.records if "stale" in each.msg]
     assert events == [("stale_dropped", "INFO"), *2 * [("sequence_repeated", "ERROR")]]
     assert "ada@" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["single", "batch"])
+def test_events_of_one_change_do_not_outdate_each_other(name, handled):
+    receive(name, 1, 2)
+    receive(name, 1, 2, topic="customer.moved")
+    assert handled == [1, 2, 2]
+    receive(name, 2)
+    receive(name, 2, topic="customer.moved")
+    assert handled == [1, 2, 2]
 
 
 @pytest.mark.parametrize("name", ["single", "batch"])
