@@ -59,6 +59,11 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
         if not any(matches(pattern, name) for name in tasks):
             meant = _task_meant_by(pattern, tasks)
             yield pattern_misses_task(pattern, meant) if meant else matches_no_task(pattern)
+    for pattern in outbox_settings().celery.exclude:
+        if not any(matches(pattern, name) for name in tasks):
+            durable = (name for name, task in tasks.items() if _is_durable(name, task))
+            if meant := next((name for name in durable if resembles(pattern, name)), ""):
+                yield exclusion_misses_task(pattern, meant)
     yield from check_globs(tasks)
     if patterns:
         yield from _check_queues()
@@ -380,6 +385,16 @@ def pattern_misses_task(pattern: str, task: str) -> checks.Error:
         " which is not durable?",
         hint="Check the spelling. '*' stands for one word of a name, and '#' for any number of words. If"
         " that task must not be durable, add it to EXCLUDE.",
+        id="django_outbox.E308",
+    )
+
+
+def exclusion_misses_task(pattern: str, task: str) -> checks.Error:
+    return checks.Error(
+        f"The pattern {pattern!r} in OUTBOX['CELERY']['EXCLUDE'] matches no task. Did you mean it to"
+        f" match {task!r}, whose calls are rolled back with their transaction?",
+        hint="Check the spelling. '*' stands for one word of a name, and '#' for any number of words. If"
+        " the pattern is for another project's task, silence this check.",
         id="django_outbox.E308",
     )
 

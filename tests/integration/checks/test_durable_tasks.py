@@ -130,6 +130,16 @@ def test_a_pattern_that_celery_would_read_differently_is_reported(durable, key):
 
 
 @pytest.mark.parametrize(
+    ("pattern", "errors"),
+    [("shop.*", 1), ("shop.tasks.audti_log", 1), ("shop.#", 0), ("billing.tasks.charge", 0)],
+)
+def test_an_exclusion_that_misses_its_task_is_an_error(durable, pattern, errors):
+    durable.task("shop.tasks.audit_log")(book)
+    durable.configure(DURABLE=["#"], EXCLUDE=[pattern])
+    assert len(reported("django_outbox.E308")) == errors
+
+
+@pytest.mark.parametrize(
     "options", [{}, {"atomic": True}, {"autoretry_for": [OSError]}, {"pydantic": True}], ids=str
 )
 def test_an_async_task_is_reported_unless_its_class_may_await_it(durable, options):
