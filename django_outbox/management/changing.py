@@ -36,6 +36,7 @@ from django_outbox.operations.messages.task_names import (
 from django_outbox.operations.selected.database import SelectedRows, select_rows
 from django_outbox.operations.selected.ids import letters_named
 from django_outbox.operations.selected.letters import SelectedLetters
+from django_outbox.operations.selected.warnings import count_out_of_order
 
 
 class ChangingCommand(ActionCommand):
@@ -80,6 +81,7 @@ class ChangingCommand(ActionCommand):
         self.say(rows.warnings())
         if action is RESTORE:
             self._list_reasons(rows, selection)
+            self._refuse_out_of_order(rows)
         if not self.carry_out(parts, selection.message_ids, logged, action):
             text = f"Nothing to {action.name}: no {parts[0].one} matches ({selection.describe()})."
             self.say([text + self._advice(selection, rows, has_notice=bool(notice))])
@@ -126,6 +128,19 @@ class ChangingCommand(ActionCommand):
                 "--error matches the reasons of several discards, so nothing was changed. To select"
                 f" one, give its whole line, as in --error {quote(min(named, key=len))}."
             )
+
+    def _refuse_out_of_order(self, rows: SelectedRows) -> None:
+        """Refuse a restore that later events have passed. Only a route can allow that for a dead event."""
+        if self.options["out_of_order"] or not count_out_of_order(
+            rows.action, rows.matching, rows.deliveries
+        ):
+            return
+        advice = (
+            "To accept the wrong order, add --out-of-order. Or select other messages with --id."
+        )
+        if not self.options["dry_run"]:
+            raise CommandError(f"Nothing was restored. {advice}")
+        self.say([advice])
 
     def _advice(self, selection: Selection, rows: SelectedRows, *, has_notice: bool) -> str:
         """Return what to try after nothing has matched."""

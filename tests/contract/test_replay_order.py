@@ -5,6 +5,7 @@ from time import sleep
 
 import pytest
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.core.management import CommandError
 from django.db import transaction
 
 from django_outbox import cancel, enqueue
@@ -135,6 +136,23 @@ def test_it_goes_before_a_dead_event_whose_requeue_still_warns_of_later_ones(
     run("outbox_replay", "--consumer", "state", "--id", str(first), "--out-of-order")
     assert WARNING in run("outbox_requeue", "--consumer", "state", "--all")
     assert project.finish() == [3, 1, 2]
+
+
+def test_a_restore_after_later_events_needs_consent(project):
+    project.deploy()
+    project.rejected = {1}
+    project.send(1, 2)
+    assert project.finish() == []
+    run("outbox_discard", "--consumer", "state", "--all", "--reason", "wrong")
+    assert project.finish() == [2]
+    project.rejected = set()
+    restore = ["outbox_requeue", "--consumer", "state", "--status", "discarded", "--all"]
+    assert "add --out-of-order" in run(*restore, "--dry-run")
+    with pytest.raises(CommandError, match="add --out-of-order"):
+        run(*restore)
+    assert project.finish() == [2]
+    run(*restore, "--out-of-order")
+    assert project.finish() == [2, 1]
 
 
 def test_it_is_passed_by_a_running_event_and_waits_for_it_if_that_is_accepted(project):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
+
 from django_outbox.management.changing import ChangingCommand
 from django_outbox.operations.messages.changes import REQUEUE
 
@@ -15,3 +17,11 @@ class Command(ChangingCommand):
         " same for the deliveries of one consumer. With --status discarded, it undoes a discard."
     )
     action = REQUEUE
+
+    def add_selection(self, parser: ArgumentParser) -> None:
+        super().add_selection(parser)
+        parser.add_argument(
+            "--out-of-order",
+            action="store_true",
+            help="With --status discarded: also restore events that later ones of their aggregate have passed.",
+        )

@@ -47,15 +47,21 @@ def warnings_about(
     """
     if action is DISCARD:
         return
-    overtaken = count_overtaken(messages.filter(action.takes))
     rows = None
     if deliveries:
         rows = deliveries.changeable()
-        overtaken += count_passed(rows)
         yield from task_kind(DURABLE_CONSUMER).requeue_warnings(rows, max_chunks)
-    if overtaken:
+    if overtaken := count_out_of_order(action, messages, deliveries):
         yield passed_text(overtaken)
     yield from _calls_that_do_not_run(action, messages, rows, max_chunks)
+
+
+def count_out_of_order(
+    action: Action, messages: OutboxMessageQuerySet, deliveries: SelectedDeliveries | None
+) -> int:
+    """Count the work that a requeue or a restore would run after a later event of its aggregate."""
+    number = count_overtaken(messages.filter(action.takes))
+    return number + count_passed(deliveries.changeable()) if deliveries else number
 
 
 def risk_warnings(deliveries: SelectedDeliveries) -> Iterator[str]:
