@@ -28,6 +28,12 @@ _TEXT_AFTER: Final = {
     # ASCII text can be compared with text of any collation.
     "mysql": "CONVERT(SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length}) USING ascii)",
 }
+_OTHER_SESSIONS: Final = {
+    "postgresql": "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
+    " AND usename = session_user AND pid <> pg_backend_pid() AND backend_type = 'client backend'",
+    "mysql": "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE()"
+    " AND user = SUBSTRING_INDEX(USER(), '@', 1) AND id <> CONNECTION_ID()",
+}
 
 
 def ignores_case(connection: Any) -> bool:
@@ -145,6 +151,15 @@ def server_is_replica(connection: Any) -> bool:
         cursor.execute(_IS_REPLICA[connection.vendor])
         # From version 12 on, MariaDB returns "OFF" or "ON" instead of a number.
         return cursor.fetchone()[0] not in (0, "OFF")
+
+
+def has_other_sessions(connection: Any) -> bool:
+    """Ask the server whether the same user has another session in this database."""
+    if connection.vendor not in _OTHER_SESSIONS:
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute(_OTHER_SESSIONS[connection.vendor])
+        return cursor.fetchone() is not None
 
 
 def address_of(connection: Any) -> str:

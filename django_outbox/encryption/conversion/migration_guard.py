@@ -183,14 +183,11 @@ class Guard:
             lock_before_altering(connections[self.using], model._meta.db_table)
         if problem := self._damage(model, old, new):
             raise self._refusal(migration, "The column was not changed.", problem)
-        self._check_comparison(migration, "The column was not changed.", model, old, new)
+        self._check_conversion(migration, "The column was not changed.", model, old, new)
         warning = exposure(model, old, new, self.using)
         if warning and (migration, (model._meta.model_name, old.name)) in self.final:
             raise self._refusal(migration, "The column was not changed.", warning)
-        warning = warning or hidden_exposure(model, old, new, self.using)
-        if not warning and (misread := misreading(model, old, new)) and self._has_rows(model):
-            warning = misread
-        if warning:
+        if warning := warning or hidden_exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
 
     def _check_ahead(self, migrations: Sequence[Migration], apps: Any, outcome: str) -> None:
@@ -205,9 +202,9 @@ class Guard:
                 problem = exposure(old.model, old, new, self.using)
             if problem:
                 raise self._refusal(each.migration, outcome, problem)
-            self._check_comparison(each.migration, outcome, old.model, old, new)
+            self._check_conversion(each.migration, outcome, old.model, old, new)
 
-    def _check_comparison(
+    def _check_conversion(
         self, migration: Migration, outcome: str, model: Any, old: Any, new: Any
     ) -> None:
         if self.backwards or self.results is None:
@@ -216,6 +213,11 @@ class Guard:
             raise AlterationRefused(
                 f"Applying {migration} would make lookups miss rows in the database"
                 f" {self.using!r}. {outcome}\n{problem}"
+            )
+        if (problem := misreading(model, old, new, self.using)) and self._has_rows(model):
+            raise AlterationRefused(
+                f"Applying {migration} would break running code in the database {self.using!r}."
+                f" {outcome}\n{problem}"
             )
 
     def _changes(
@@ -229,7 +231,10 @@ class Guard:
             # The state may be catching up with a plain column that SQL has already changed.
             if each.is_declared and not isinstance(old, EncryptedField):
                 continue
-            if old is None or not capacity(old) or not self._has_rows(old.model):
+            if old is None:
+                continue
+            is_relevant = capacity(old) or isinstance(each.operation.field, EncryptedField)
+            if not (is_relevant and self._has_rows(old.model)):
                 continue
             if each.is_declared and not self._is_text_column(old):
                 continue

@@ -1,5 +1,6 @@
 """No migration destroys ciphertext, in either direction."""
 
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
@@ -77,15 +78,30 @@ def test_a_column_is_encrypted_if_its_way_to_compare_is_clear(normaliser):
 
 
 @pytest.mark.parametrize("earlier", [[], [migrations.RunPython(lambda *args: None)]])
-def test_a_stopped_site_may_write_plaintext_into_a_column_that_was_not_text(rings, earlier):
+def test_a_column_that_is_not_text_is_not_converted_beside_old_code(rings, earlier):
+    if connection.vendor == "sqlite":
+        pytest.skip("SQLite cannot list its connections")
     steps = create(models.BooleanField()), earlier, alter(EncryptedBooleanField())
     rings(WRITE_PLAINTEXT=[CONTEXT])
-    with history(*steps):
-        assert "Warning" not in migrate(3)  # A new database has no old code.
-    with history(*steps):
+    with history(*steps), closing(connection.copy()) as site:
+        site.ensure_connection()
         migrate(1)
         cards(1).create(value=False)
-        assert "BooleanField misread" in migrate(3)
+        with pytest.raises(AlterationRefused, match="others are connected"):
+            migrate(3)
+        assert cards(1).get().value is False
+        rings(ALLOW_PLAINTEXT=[CONTEXT])
+        migrate(3)
+        assert cards(3).get().value is False
+
+
+def test_a_stopped_site_may_write_plaintext_into_a_column_that_was_not_text(rings, monkeypatch):
+    monkeypatch.setattr(alterations, "has_other_sessions", lambda connection: False)
+    rings(WRITE_PLAINTEXT=[CONTEXT])
+    with history(create(models.BooleanField()), [], alter(EncryptedBooleanField())):
+        migrate(1)
+        cards(1).create(value=False)
+        migrate(3)
         assert cards(3).get().value is False
 
 
