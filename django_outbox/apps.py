@@ -260,6 +260,9 @@ def _connect_erasure() -> None:
     erasure.registered_unreached.add_finder(on_use("encryption.erasure.outbox.unreached.unreached"))
     hooks.sources.add_finder(_leftover_sources)
     hooks.event_guards.add(on_use("encryption.erasure.outbox.order.wait_for_announcements"))
+    hooks.subject_guards.add(
+        on_use("encryption.erasure.outbox.foreign_tenants.refuse_tenants_number")
+    )
     # Parsing caches the settings, which a project without the events may still want to replace.
     given = getattr(settings, "OUTBOX", None)
     if isinstance(given, Mapping) and ("ERASURE_TOPIC" in given or "BEGIN_ANEW_TOPIC" in given):

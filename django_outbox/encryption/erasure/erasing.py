@@ -22,7 +22,7 @@ from django.utils import timezone
 from django.utils.functional import Promise
 from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
-from django_outbox.encryption import addresses, compat, conf
+from django_outbox.encryption import addresses, compat, conf, hooks
 from django_outbox.encryption.erasure import (
     journal,
     registered_places,
@@ -117,7 +117,7 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
     :raises JournalError: If the journal cannot be written. Nothing has changed.
     """
-    person = Subject.of(subject)
+    person = _guarded(subject)
     aliases = _databases_for(person)
     if len(aliases) == 1:
         return _erase_in(aliases[0], person, dry_run=dry_run)
@@ -142,6 +142,13 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     if is_found:
         report.not_reached.pop(NOT_FOUND, None)
     return report
+
+
+def _guarded(subject: SubjectLike) -> Subject:
+    person = Subject.of(subject)
+    for guard in hooks.subject_guards:
+        guard(person)
+    return person
 
 
 def _databases_for(subject: Subject) -> list[str]:
@@ -280,7 +287,8 @@ def begin_anew(subject: SubjectLike) -> bool:
     :raises ImproperlyConfiguredOutbox: If ``OUTBOX`` has an ``ERASURE_TOPIC``, but lacks the key
         ``BEGIN_ANEW_TOPIC``. The person stays erased.
     """
-    person, has_new_key = Subject.of(subject), False
+    person = _guarded(subject)
+    has_new_key = False
     for alias in subject_keys.searched_databases():
         with in_shard(alias):
             has_new_key |= _begin_anew(person, alias)

@@ -1,6 +1,7 @@
 """A handler that erases a person and then saves their data leaves a dead letter, on every way in."""
 
 from contextlib import suppress
+from uuid import uuid4
 
 import pytest
 from celery import Celery
@@ -16,9 +17,10 @@ from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks import non_atomic
 from django_outbox.django_tasks.running import register_consumer
-from django_outbox.encryption import SubjectErased, erase, is_erased
+from django_outbox.encryption import SubjectErased, begin_anew, erase, is_erased
+from django_outbox.exceptions import RejectMessage
 from django_outbox.models import ProcessedMessage
-from tests.integration.erasure.conftest import patient, subject
+from tests.integration.erasure.conftest import nurse, patient, subject
 from tests.integration.erasure.models import Patient
 from tests.support import deliveries
 from tests.support.databases import on_every_database
@@ -129,3 +131,18 @@ def test_a_celery_task_fails(options):
 
     assert isinstance(close.apply(({},)).result, SubjectErased)
     assert not ProcessedMessage.objects.exists()
+
+
+@pytest.mark.parametrize("action", [erase, begin_anew])
+def test_without_tenants_a_handler_refuses_the_number_of_a_tenants_person(action):
+    bea = nurse()
+    of_tenant = received(headers={"outbox-tenant": "north"})
+    with pytest.raises(RejectMessage, match="other tenants"):
+        process_once("follow", of_tenant, lambda _: action(subject(bea)))
+    assert not is_erased(subject(bea))
+
+    ada = patient()
+    process_once("follow", of_tenant, lambda _: erase(subject(ada)))
+    process_once("follow", received(id=uuid4()), lambda _: erase(subject(bea)))
+    assert is_erased(subject(ada))
+    assert is_erased(subject(bea))
