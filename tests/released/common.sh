@@ -22,7 +22,7 @@ choose_program() {
   export DJANGO_SETTINGS_MODULE=${program}_settings
   case $program in
     promise | calls) apps=(shop) DJANGO_SETTINGS_MODULE=settings ;;
-    deliveries | recurring | locks | durable | outcomes | steps | recovery | received | sources | states) apps=(shop crm) ;;
+    deliveries | recurring | locks | durable | outcomes | steps | recovery | received | sources | states | replies | blocked) apps=(shop crm) ;;
     quotas) apps=(shop crm courier) ;;
     *) apps=(shop crm clinic) ;;
   esac
