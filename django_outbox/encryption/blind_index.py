@@ -744,7 +744,9 @@ def transform_for(field: Any, name: str) -> Any:
 
 def _unsupported(field: Any, name: str) -> FieldError:
     advice = ""
-    if name.endswith(("contains", "startswith", "endswith")):
+    if not field.can_be_indexed:
+        advice = " Compare the values in Python."
+    elif name.endswith(("contains", "startswith", "endswith")):
         advice = (
             " To find a part of a value, use search_encrypted(), or a BlindIndexField with a part."
         )

@@ -627,7 +627,7 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
                     "Leave it out, or write a SimpleListFilter. Filtering by a value needs a"
                     " BlindIndexField."
                 )
-            elif option == "search_fields":
+            elif option == "search_fields" and field.can_be_indexed:
                 hint = (
                     "Use django_outbox.encryption.admin.BlindSearchMixin with blind_search_fields"
                     " (whole values) or decrypt_search_fields (any part)."

@@ -116,13 +116,17 @@ def _validate_clauses(original: Any, compiler: Any, *args: Any, **kwargs: Any) -
         return clauses
     if query.distinct:
         for field in _distinct_by(compiler):
-            raise refusal(field, "distinct() cannot detect equal values. Use its BlindIndexField.")
+            raise refusal(
+                field,
+                "distinct() cannot detect equal values. Select the primary key of its row too, count"
+                " its BlindIndexField instead, or compare the values in Python.",
+            )
     if query.group_by is not None:
         for field in _grouped_by(compiler):
             raise refusal(
                 field,
                 "grouping by it would put each row in its own group. Group by its"
-                " BlindIndexField, or also by the primary key.",
+                f" BlindIndexField instead, or also by the primary key of {field.model._meta.label}.",
             )
     return clauses
 
@@ -138,7 +142,7 @@ def _unpacked(expression: Any) -> list[Any]:
 def _distinct_by(compiler: Any) -> Iterable[Any]:
     query = compiler.query
     if not query.distinct_fields:
-        return _without_their_row(query, _selected(compiler))
+        return _without_their_row(query, _selected(compiler), trusts_indexes=True)
     columns, scratch = [], query.clone()
     for name in query.distinct_fields:
         with suppress(FieldError):  # Django reports an unknown name.

@@ -203,6 +203,7 @@ def test_a_unique_blind_index_makes_comparing_rows_right():
             rows.union(some).values_list("tax_id"),
             rows.values("name").annotate(n=Count("pk")).values_list("n", "tax_id"),
             of_order.distinct(),
+            orders.values_list(f"{relation}__tax_id").distinct(),
             of_order.annotate(k=Count("pk")),
         ]
         return [sorted(each, key=str) for each in queries]
