@@ -70,6 +70,7 @@ class Heartbeat:
         served = [pattern for pattern, chosen in topics.rules if chosen] or ["#"]
         self._topics = " ".join(served + left_out)
         self._has_begun = False
+        self._has_compared = False
         self._next = 0.0
         self._outages: Mapping[str, Outage] = {}
 
@@ -118,6 +119,7 @@ class Heartbeat:
             )
 
     def _write(self, row: dict[str, Any]) -> None:
+        self._set_aside_earlier_code(row["schedules"])
         if not self._has_begun:
             # An existing row with this name belongs to an earlier process, so reset the start time.
             row["started_at"] = DatabaseNow()
@@ -125,6 +127,17 @@ class Heartbeat:
         if not processes.filter(name=self._name).update(**row):
             processes.create(name=self._name, **row)
         self._has_begun = True
+
+    def _set_aside_earlier_code(self, schedules: list[str]) -> None:
+        """Rename this name's row if it lacks one of the schedules. It shows that nothing was missed in its time."""
+        if self._has_compared or not schedules:
+            return
+        own = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
+        for pk, declared in own.values_list("pk", "schedules"):
+            if not set(schedules) <= set(declared or ()):
+                name = f"Earlier code of {self._name[:60]} ({pk})"
+                own.filter(pk=pk).update(name=name, stopped_at=F("seen_at"))
+        self._has_compared = True
 
     def beat_in_background(self) -> None:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""
@@ -147,6 +160,7 @@ class TaskHeartbeat(Heartbeat):
         self._reported = dict.fromkeys(("published", "failed", "dead", "lost"), 0)
 
     def _write(self, row: dict[str, Any]) -> None:
+        self._set_aside_earlier_code(row["schedules"])
         row["stopped_at"] = None
         shared = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
         if row["breakers"]:

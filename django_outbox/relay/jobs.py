@@ -27,6 +27,9 @@ class RelayJob(Protocol):
     def is_due(self) -> bool:
         """Return whether ``run_due()`` has anything to do. This must call no code of the project."""
 
+    def announce(self) -> None:
+        """Store that the work exists. A worker calls this, although it leaves the work to beat."""
+
     def run_due(self, stop: StopFlag | None = None) -> None:
         """Do the work that is due. ``Relay.drain()`` calls this before it publishes."""
 

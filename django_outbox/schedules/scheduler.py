@@ -99,6 +99,18 @@ class Scheduler:
                     return True
         return False
 
+    def announce(self) -> None:
+        """Store the first occurrence of each new schedule, so that it becomes overdue if nobody runs it."""
+        if not self.is_needed():
+            return
+        with store_for(self._alias) as store:
+            now = store.now()
+            with in_served_outbox():
+                started = set(store.timings.values_list("name", "timing"))
+            for declared in store.schedules():
+                if (declared.name, declared.timing_key) not in started:
+                    _start(store, declared, store.row(declared.name), now)
+
     def run(self, stop: StopFlag) -> None:
         """Enqueue occurrences until ``stop`` is set. Failures are logged and retried."""
         while not stop.is_set:

@@ -68,6 +68,7 @@ class DueWorkSearch(Passes):
         }
         self._routes = settings.routes
         self._has_other_publishers = not database_publishers.issuperset(self._routes.publishers)
+        self._has_announced = False
         self._relays: list[Relay] = []
         if uses_sql(connections[outbox.database]):
             self._relays.append(self._relay_for(database_publishers, settings))
@@ -97,6 +98,10 @@ class DueWorkSearch(Passes):
             wake_in_background(self._relay.on_same_outbox(Work.TICK))
         else:
             self._heartbeat.beat(Totals(), {}, stopped=True)
+        if not self._has_announced:
+            for job in jobs_for(self._outbox.database):
+                job.announce()
+            self._has_announced = True
 
     def _release_waiting(self) -> float | None:
         """Give received events to the consumers that were added after them, and repeat while any are left."""

@@ -5,11 +5,18 @@ from time import time
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.worker import state
+from django.db.models import F
 
+from django_outbox import Event
 from django_outbox.durable.envelopes import ENVELOPE, LARGEST_COPY
 from django_outbox.models import (
     Delivery,
+    OutboxMessage,
+    ScheduleTiming,
 )
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.schedules import registry, schedule
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.durable_shop import booked, outcomes
 from tests.support.durable_steps import (
@@ -295,3 +302,12 @@ def test_a_shutdown_settles_a_call_from_before_a_reconnect(durable, worker, star
         step()
     worker.main.reception.close(), worker.run_jobs()
     assert outcomes() == [INTERRUPTED]
+
+
+def test_without_beat_a_schedule_becomes_overdue_for_every_observer(durable, worker, monkeypatch):
+    monkeypatch.setattr(registry, "_declared", {})
+    schedule("closing", event=Event("order.closed", {}), every=60)
+    worker.search()
+    assert not OutboxMessage.objects.exists()
+    assert ScheduleTiming.objects.update(next_due=F("next_due") - 3600) == 1
+    assert "schedule_overdue" in [each.code for each in diagnose(collect_status())]

@@ -9,10 +9,13 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Event
+from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.prune import prune
+from django_outbox.relay.health import Heartbeat, TaskHeartbeat
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.outcomes import Totals
 from django_outbox.schedules import registry, schedule
 from django_outbox.schedules.actions import pause, resume
 from django_outbox.schedules.registry import schedule_named
@@ -299,6 +302,22 @@ def test_a_schedule_that_was_briefly_removed_does_not_make_up_for_that_time(mean
     Process().check("09:50:10")
     assert enqueued() == times("09:50")
     assert gaps() == []
+
+
+@pytest.mark.parametrize("kind", [Heartbeat, TaskHeartbeat])
+def test_nor_does_it_if_the_relays_share_a_heartbeat(database, kind):
+    def beat():
+        kind(database, "relay", EVERY_TOPIC).beat(Totals(), {}, stopped=True)
+
+    tick(every=60)
+    Process().check("09:30")
+    with mock.patch.object(registry, "_declared", {}):
+        beat()
+    RelayProcess.objects.update(started_at=at("09:30:30"), seen_at=at("09:50:05"))
+    beat()
+    Process().check("09:50:10")
+    assert enqueued() == times("09:50")
+    assert RelayProcess.objects.alive().count() <= 1
 
 
 def test_a_relay_reports_its_schedules():
