@@ -22,7 +22,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.cursors import advance, advance_all, rewind
 from django_outbox.consumers.cut_statements import is_pools_time_limit
 from django_outbox.consumers.failures import report_of
-from django_outbox.consumers.lost_connections import IDLED_OUT
+from django_outbox.consumers.lost_connections import IDLED_OUT, is_outage
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
 from django_outbox.consumers.registry import MAX_NAME, Consumer, Mode
 from django_outbox.context import fitted
@@ -35,7 +35,6 @@ from django_outbox.databases.errors import (
     is_locked_file,
     is_retryable,
     is_write_conflict,
-    lost_connection,
 )
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
@@ -493,7 +492,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.UNAVAILABLE, reason, specific_cause=Cause.KEYS_UNREACHABLE)
         case JournalError():
             return Failed(Failure.UNAVAILABLE, str(error), specific_cause=Cause.KEYS_UNREACHABLE)
-        case _ if lost_connection(error):
+        case _ if is_outage(error, alias):
             _close_broken()
             reason = "the connection to a database was lost"
             if failure_to_connect(error):

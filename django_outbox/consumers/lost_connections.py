@@ -18,14 +18,22 @@ from time import monotonic
 from typing import Final
 from uuid import UUID
 
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections, router
 from django.db import Error as DatabaseError
-from django.db import OperationalError, connections
 
 from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.connecting import own_connection
-from django_outbox.databases.errors import idled_out, is_disk_full, lost_connection, names_its_cause
+from django_outbox.databases.errors import (
+    idled_out,
+    is_disk_full,
+    lost_connection,
+    names_its_cause,
+    read_only_alias,
+)
 from django_outbox.databases.interrupting import idle_transaction_timeout
 from django_outbox.exceptions import (
     PostponeMessage,
@@ -90,6 +98,21 @@ class CountingLosses:
         if not lost_connection(error):
             error.__cause__ = loss
         count_lost_connection(self._consumer, self._alias, self._messages, error, seconds)
+
+
+def is_outage(error: BaseException, alias: str) -> bool:
+    """Return whether a database that a handler needs is away. ``alias`` is the handler's own.
+
+    A database is read-only during a failover. One that no router chooses for writes is a replica, and stays so.
+    """
+    if not lost_connection(error):
+        return False
+    refusing = read_only_alias(error)
+    if refusing in (None, alias, DEFAULT_DB_ALIAS, *outbox_settings().databases):
+        return True
+    with suppress(Exception):  # A router may need a request or a tenant.
+        return any(router.db_for_write(model) == refusing for model in apps.get_models())
+    return True
 
 
 def count_lost_connection(

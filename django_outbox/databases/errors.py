@@ -34,6 +34,8 @@ _READ_ONLY_NUMBERS = frozenset({1290, 1792, 1836})
 _SERVER_GONE_NUMBERS = frozenset({1053, 2002, 2003, 2006, 2013})
 #: MySQL closes the connection after a statement that is too large, and would do so again.
 _TOO_LARGE_NUMBER = 1153
+#: How libpq refuses a statement, although the connection works.
+_TOO_MANY_PARAMETERS = "number of parameters must be between"
 #: PostgreSQL's SQLSTATEs that mean overload: the statement timed out or was cancelled.
 #: ``_is_overload`` adds class 53 (the server has run out of disk space, memory or connections).
 _OVERLOADED_STATES = frozenset({"57014"})
@@ -86,6 +88,7 @@ def note_connection_state(connection: Any, error: BaseException) -> None:
         vars(error)["outbox_not_connected"] = not isinstance(error, errors.ProgrammingError)
     else:
         vars(error)["outbox_disconnected"] = compat.is_dead(connection, error)
+        vars(error)["outbox_alias"] = connection.alias
 
 
 def failure_to_connect(error: BaseException) -> BaseException | None:
@@ -132,7 +135,7 @@ def is_disconnect(error: BaseException) -> bool:
         return True
     if not isinstance(error, DatabaseError):
         return False
-    state, number, _text = _identity(error)
+    state, number, text = _identity(error)
     if getattr(error.__cause__, "outbox_not_connected", False):
         return True
     if getattr(error.__cause__, "outbox_disconnected", False):
@@ -146,7 +149,8 @@ def is_disconnect(error: BaseException) -> bool:
     if is_unknown_commit(error) or _mongodb_code(error.__cause__) in _MONGODB_GONE_CODES:
         return True
     # Without an SQLSTATE, libpq itself cannot go on, for example after an interrupted statement.
-    return isinstance(error, OperationalError) and _is_of_postgresql(error)
+    is_of_libpq = isinstance(error, OperationalError) and _is_of_postgresql(error)
+    return is_of_libpq and _TOO_MANY_PARAMETERS not in text
 
 
 #: The messages of psycopg and psycopg2 for the use of a closed cursor. That is a programming error,
@@ -161,6 +165,16 @@ def lost_connection(error: BaseException) -> bool:
     error about a transaction that the lost connection broke.
     """
     return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
+
+
+def read_only_alias(error: BaseException) -> str | None:
+    """Return the alias of the database that has refused a write, if that is this error or one of its causes."""
+    for each in _chain(error):
+        if isinstance(each, DatabaseError):
+            state, number, _text = _identity(each)
+            if state == _READ_ONLY_STATE or number in _READ_ONLY_NUMBERS:
+                return getattr(each.__cause__, "outbox_alias", None)
+    return None
 
 
 def idled_out(error: BaseException, *, anywhere: bool = False) -> bool:

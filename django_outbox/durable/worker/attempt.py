@@ -24,6 +24,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import Attempt, Timing, decide
 from django_outbox.consumers.effect import caused_by
 from django_outbox.consumers.guard import restoring_state
+from django_outbox.consumers.lost_connections import is_outage
 from django_outbox.consumers.outages import current_requests
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
@@ -38,11 +39,11 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.replies import checking_replies
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.errors import (
     is_retryable,
     is_transient,
     is_unknown_savepoint,
-    lost_connection,
 )
 from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.source import LeasedDelivery
@@ -471,7 +472,7 @@ def _ending_of(run: Run) -> Ending:
     if (
         is_atomic(run.task)
         and not isinstance(error, Reject | TimeLimitExceeded)
-        and (lost_connection(error) or is_retryable(error) or _has_caught_deadlock(error))
+        and (is_outage(error, outbox_alias()) or is_retryable(error) or _has_caught_deadlock(error))
     ):
         return Ending.LOST
     is_expected = isinstance(error, tuple(run.task.throws)) and not run.has_used_up_retries

@@ -4,6 +4,7 @@ from contextlib import closing, suppress
 from itertools import count
 from uuid import uuid4
 
+import psycopg
 import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
@@ -235,3 +236,37 @@ def test_a_connection_that_the_handler_has_used_is_not_replaced(other):
 
     assert not isinstance(in_worker(handler, mode=Mode.SEEN), Ack)
     assert not LedgerEntry.objects.exists()
+
+
+class ToSecond:
+    def db_for_write(self, model, **hints):
+        return "second" if model is LedgerEntry else None
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize(("routers", "status"), [([], "dead"), ([ToSecond()], "pending")])
+def test_a_write_to_a_replica_fails_but_a_read_only_primary_is_an_outage(
+    shop, settings, other, routers, status
+):
+    characteristics = "CHARACTERISTICS AS" if other.vendor == "postgresql" else ""
+    ask(f"SET SESSION {characteristics} TRANSACTION READ ONLY", on=other)
+    other.alias = "second"
+    settings.DATABASE_ROUTERS = routers
+    delete = f"DELETE FROM {LedgerEntry._meta.db_table}"
+    shop.task(mode="seen", fail_on=Exception)(lambda message: ask(delete, on=other))
+    send(1)
+    shop.work()
+    assert [each for each, _attempts in states()] == [status]
+
+
+@on_postgresql
+def test_too_many_parameters_are_no_outage(shop):
+    @shop.task(max_attempts=1)
+    def ledger(message):
+        numbers = list(range(70_000))
+        with connection.wrap_database_errors, psycopg.Cursor(connection.connection) as cursor:
+            cursor.execute(f"SELECT 1 IN ({', '.join(['%s'] * len(numbers))})", numbers)
+
+    send(1)
+    shop.work()
+    assert states() == [("dead", 1)]
