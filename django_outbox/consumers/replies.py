@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from datetime import datetime
 from hashlib import blake2b
 from typing import Any
@@ -55,24 +54,14 @@ class _History:
         )
 
 
-@dataclass(slots=True)
-class Progress:
-    """How far a run has got with ``reply()`` for one message."""
-
-    time: datetime
-    """The time that the run stores in the ``Reply`` rows."""
-    digests: list[str] = field(default_factory=list)
-    """The ``digest`` of each of the run's replies. A savepoint may have rolled some of them back."""
-
-
 class Run:
     """The replies of one call of a handler, and of its ``on_commit`` callbacks."""
 
     def __init__(self, sender: str, enqueuer: str = "") -> None:
         """``sender`` is the name for ``reply()``. ``enqueuer`` is the name for ``enqueue()``, if it differs."""
         self.sender = sender
-        self.progress: dict[tuple[str, str], Progress] = {}
-        """By database alias and beginning of ``Reply.digest``."""
+        self.times: dict[tuple[str, str], datetime] = {}
+        """The time that ``reply()`` stores in its rows, by database alias and beginning of ``Reply.digest``."""
         self.is_in_call = False
         self._enqueuer = enqueuer or sender
         self._time = timezone.now()

@@ -22,7 +22,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypedDict, Unpack, overload
@@ -36,7 +36,7 @@ from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.effect import caused_by
-from django_outbox.consumers.replies import Progress, Run, current_run, short_hash
+from django_outbox.consumers.replies import Run, current_run, short_hash
 from django_outbox.context import current_context, fitted
 from django_outbox.databases import Database, compat
 from django_outbox.databases.features import uses_sql
@@ -118,7 +118,7 @@ def reply(
     cause. If the handler runs again, an equal reply has no second effect, and a different one arrives
     after the first.
 
-    One run can send several replies. Each consumer, with its ``on_give_up``, has its own replies. Outside a
+    One run can send several replies, even equal ones. Each consumer, with its ``on_give_up``, has its own replies. Outside a
     handler or task, each call corrects the previous call from outside.
 
     :param message: The message that the handler got, or its row in the outbox.
@@ -278,17 +278,17 @@ class _Replies:
             # SQLite waits for its write lock only if the transaction has not read yet.
             self._table.filter(pk="").update(sender=F("sender"))
         place = database.alias, self._prefix
-        if place not in run.progress:
-            run.progress[place] = self._begin()
-        self._progress = run.progress[place]
+        if place not in run.times:
+            run.times[place] = self._begin()
+        self._time = run.times[place]
 
-    def _begin(self) -> Progress:
+    def _begin(self) -> datetime:
         """Give the run a later time than all earlier runs, even if this machine's clock is behind."""
         time = timezone.now()
         latest = self._rows.aggregate(latest=Max("last_run_at"))["latest"]
         if latest is not None:
             time = max(time, latest + timedelta(microseconds=1))
-        return Progress(time)
+        return time
 
     def send_if_new(
         self, content: _Content, send: Callable[..., OutboxMessage]
@@ -299,11 +299,10 @@ class _Replies:
         fingerprints = content.fingerprints(self._database.alias, beginning)
         similar = list(self._rows.beginning_with(beginning).order_by("-digest"))
         equal = [row for row in similar if self._is_equal(row, content, fingerprints)]
-        time = self._progress.time
+        time = self._time
         if standing := self._standing(equal):
             row = self._table.filter(pk=standing.pk)
             row.update(last_run_at=time, fingerprint=fingerprints[0])
-            self._progress.digests.append(standing.digest)
             return None
         revision = int(similar[0].digest.removeprefix(beginning), 16) + 1 if similar else 0
         sent = send(message_id=self._id_of(content, revision))
@@ -317,7 +316,6 @@ class _Replies:
             last_run_at=time,
         )
         self._database.insert_missing([new])
-        self._progress.digests.append(new.digest)
         return sent
 
     def _is_equal(self, row: Reply, content: _Content, fingerprints: list[str]) -> bool:
@@ -331,11 +329,8 @@ class _Replies:
 
     def _standing(self, equal: list[Reply]) -> Reply | None:
         """Return the one of these equal replies that need not be sent again. They come newest first."""
-        time = self._progress.time
-        for row in equal:
-            if row.last_run_at == time and row.digest == self._latest_digest():
-                return row
-        # A run that replies A, B and A needs two rows for A.
+        time = self._time
+        # A run that gives one reply twice needs two rows for it.
         own = next((row for row in equal if row.last_run_at != time), None)
         if own is None:
             return None
@@ -343,12 +338,6 @@ class _Replies:
         newer = self._rows.filter(first_run_at__gt=own.first_run_at)
         replacing = newer.filter(last_run_at__gt=own.last_run_at).exclude(last_run_at=time)
         return None if replacing.exists() else own
-
-    def _latest_digest(self) -> str:
-        """Return the digest of the run's latest reply that has not been rolled back."""
-        own = self._rows.filter(last_run_at=self._progress.time)
-        kept = set(own.values_list("digest", flat=True))
-        return next((each for each in reversed(self._progress.digests) if each in kept), "")
 
     def _id_of(self, content: _Content, revision: int) -> UUID:
         parts = [outbox_settings().source, self._name, content.public, revision]

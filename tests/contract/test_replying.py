@@ -111,7 +111,9 @@ def test_a_correction_arrives_even_if_it_returns_to_an_earlier_reply():
         ("AX BX AX", "AXBA"),
         ("AB A AB", "AB"),
         ("A AB AB", "AB"),
-        ("AA AA", "A"),
+        ("AA AA", "AA"),
+        ("AAB AAB", "AAB"),
+        ("A AA A", "AA"),
         ("ABA ABA", "ABA"),
     ],
 )
@@ -409,7 +411,7 @@ def test_a_reply_that_a_savepoint_has_rolled_back_has_replaced_nothing():
         answer(message, "A")
         with suppress(ValueError), transaction.atomic():
             answer(message, "B?")
-        answer(message, "A")
 
     handle(handler)
+    handle_each("A")
     assert [each.payload["n"] for each in stored()] == ["A"]
