@@ -26,6 +26,7 @@ from urllib.parse import quote
 
 from django_outbox.context import fitted
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages import (
     JSON_CONTENT_TYPE,
     JSON_DECODER,
@@ -503,6 +504,10 @@ def _data(event: Mapping[str, Any]) -> str:
         raise MalformedMessage("data_base64", "is not UTF-8 text in base64") from None
 
 
+#: Celery decodes UUIDs, decimals and times to objects. They become the text that ``enqueue()`` writes.
+_write_json = ExactJSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
+
+
 def payload_text(part: str, payload: object) -> str:
     """Return the JSON text of a payload that a transport has already parsed.
 
@@ -510,7 +515,7 @@ def payload_text(part: str, payload: object) -> str:
         the error uses for the payload.
     """
     try:
-        text = json.dumps(payload, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+        text = _write_json(payload)
     except ValueError:
         raise MalformedMessage(part, "is not JSON: it contains NaN or Infinity") from None
     except TypeError, RecursionError:

@@ -1,8 +1,10 @@
 """Celery's options and methods in a consumer task."""
 
 from contextlib import suppress
-from datetime import timedelta
+from datetime import date, timedelta
+from decimal import Decimal
 from typing import Optional
+from uuid import UUID
 
 import pytest
 from celery.contrib.django.task import DjangoTask
@@ -215,3 +217,17 @@ def test_a_retry_with_other_arguments_is_refused(shop, arguments, status):
     shop.work()
     assert booked() == []
     assert states() == [(status, 1)]
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_delay_writes_typed_values_as_enqueue_does(shop, worker, is_eager):
+    payloads = []
+    ledger = shop.task()(lambda message: payloads.append(message.payload))
+    argument = {"id": UUID(int=7), "total": Decimal("1.10"), "day": date(2026, 5, 1)}
+    if is_eager:
+        ledger.apply([argument]).get()
+    else:
+        ledger.delay(argument)
+        worker.read()
+        shop.work()
+    assert payloads == [{"id": str(UUID(int=7)), "total": "1.10", "day": "2026-05-01"}]
