@@ -56,8 +56,7 @@ def personal_fields(
                     yield field.pointer, field.shown, event_type
     for pointer, parent, name, value in _named_values(payload, "", ""):
         marking = telling.get(("", _folded(name))) or telling.get((_folded(parent), _folded(name)))
-        # A flag such as "email": true chooses a channel.
-        if marking and _reveals(value) and not isinstance(value, bool):
+        if marking and _reveals(value) and _fits(name, value):
             yield pointer, repr(name), marking
 
 
@@ -98,6 +97,14 @@ def _named_values(value: Any, pointer: str, parent: str) -> Iterator[tuple[str, 
     elif isinstance(value, list):
         for index, item in enumerate(value):
             yield from _named_values(item, f"{pointer}/{index}", parent)
+
+
+def _fits(name: str, value: Any) -> bool:
+    """Return False if the name stands for something else, as in ``"email": "weekly"`` or a form's errors."""
+    __traceback_hide__ = True
+    if _folded(name).endswith(("email", "emails", "emailaddress")):
+        return "@" in str(value)
+    return not isinstance(value, bool)
 
 
 def _reveals(value: Any) -> bool:

@@ -203,6 +203,14 @@ def test_other_events_need_no_event_type(register, topic, payload):
     assert stored(payload, topic) == json.dumps(payload)
 
 
+def test_a_field_named_email_is_personal_only_with_an_address(register):
+    register({"properties": {"email": MARK}})
+    for value in ("weekly", 12, ["This field is required."], {"visibility": "required"}):
+        assert "E-Mail" in stored({"settings": {"E-Mail": value}}, "form.sent")
+        OutboxMessage.objects.all().delete()
+    refusal(UnknownTopic, {"changes": {"email": {"new": f"{SECRET}@example.com"}}}, "form.sent")
+
+
 PLAN = {"properties": {"plan": {}}}
 
 
