@@ -142,10 +142,10 @@ def uses_schedules() -> bool:
     return "django_outbox.schedules.registry" in sys.modules
 
 
-def undiscovered_schedules() -> str:
-    """Return the package of the settings if it has an ``outbox_schedules.py`` that is not imported."""
+def undiscovered(name: str) -> str:
+    """Return the package of the settings if it has a module of this name that is not imported."""
     package = (settings.SETTINGS_MODULE or "").partition(".")[0]
-    if apps.is_installed(package) or f"{package}.outbox_schedules" in sys.modules:
+    if apps.is_installed(package) or f"{package}.{name}" in sys.modules:
         return ""
     module = sys.modules.get(package)
-    return package if module and module_has_submodule(module, "outbox_schedules") else ""
+    return package if module and module_has_submodule(module, name) else ""

@@ -1,11 +1,12 @@
-"""System checks that compare the event types with their consumers."""
+"""System checks that the event types are loaded, and fit their consumers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import Any
 
-from django.core.checks import CheckMessage
+from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 
 from django_outbox.consumers.registry import all_consumers, registry_problems
@@ -14,6 +15,22 @@ from django_outbox.event_types.registry import (
     event_types_of,
     version_after_upcasting,
 )
+from django_outbox.parts import undiscovered
+
+
+def check_discovery(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Report event types beside the settings that nothing imports."""
+    if not (package := undiscovered("events")):
+        return
+    name = f"{package}.events"
+    spec: Any = find_spec(name)
+    if "@event_type" in (spec.loader.get_source(name) or ""):
+        yield Error(
+            f"Nothing imports the event types in {name}, so their events would not be validated, and"
+            " their personal fields would be stored in plaintext.",
+            hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",
+            id="django_outbox.E175",
+        )
 
 
 def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:

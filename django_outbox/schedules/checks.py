@@ -19,7 +19,7 @@ from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.foundation.startup.test_runs import is_running_tests
 from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import Schedule
-from django_outbox.parts import undiscovered_schedules
+from django_outbox.parts import undiscovered
 from django_outbox.producer.validation import topic_of
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes
@@ -28,7 +28,7 @@ from django_outbox.schedules.timing import Cron
 
 def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """Check that each schedule is valid, and that a relay can enqueue it."""
-    if package := undiscovered_schedules():
+    if package := undiscovered("outbox_schedules"):
         yield checks.Error(
             f"The schedules in {package}.outbox_schedules never run, because nothing imports it.",
             hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",

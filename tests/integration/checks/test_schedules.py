@@ -125,3 +125,21 @@ def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_a
         assert "django_outbox.E175" in project.run(ids)
         project.env["APPS"] += ",config"
         assert "django_outbox.E175" not in project.run(ids)
+
+
+@pytest.mark.thorough
+def test_so_are_event_types_but_no_other_module_of_that_name(tmp_path):
+    declaration = (
+        "from django_outbox.event_types import event_type\n"
+        "@event_type('order.placed')\n"
+        "class OrderPlaced:\n"
+        "    schema = {}\n"
+    )
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        project.env["DJANGO_SETTINGS_MODULE"] = "config.settings"
+        project.write("config/settings.py", SETTINGS)
+        project.write("config/events.py", "CONCERTS = []")
+        ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
+        assert "django_outbox.E175" not in project.run(ids)
+        project.write("config/events.py", declaration)
+        assert "django_outbox.E175" in project.run(ids)
