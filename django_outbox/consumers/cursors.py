@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 from django.db.models import Q, QuerySet
 
-from django_outbox.consumers.stale import log_stale, shares_change, source_of
+from django_outbox.consumers.stale import log_stale, source_of
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor
 
-#: The columns that ``AggregateCursor.raise_to()`` changes.
-_POSITION: Final = ("sequence", "accepts_any_sequence")
+#: The columns that ``AggregateCursor.raise_to()`` and ``take()`` change.
+_POSITION: Final = ("sequence", "accepts_any_sequence", "topics")
 #: The length of the column ``AggregateCursor.aggregate_type``.
 _TYPE_LENGTH: Final = 100
 
@@ -87,12 +87,17 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
     aggregate = _aggregate_of(message)
     is_behind = Q(sequence__lt=message.sequence) | Q(accepts_any_sequence=True)
     behind = _cursor_of(alias, consumer, aggregate).filter(is_behind)
+    position = {
+        "sequence": message.sequence,
+        "accepts_any_sequence": False,
+        "topics": message.topic,
+    }
     # A known aggregate needs only one statement. For a new aggregate, the row is inserted first,
     # because on every database an INSERT waits for a concurrent INSERT of the same row.
-    if behind.update(sequence=message.sequence, accepts_any_sequence=False):
+    if behind.update(**position):
         return True
     _create_main_rows(alias, consumer, [aggregate])
-    if behind.update(sequence=message.sequence, accepts_any_sequence=False):
+    if behind.update(**position):
         return True
     [is_fresh] = _advance_locked(alias, consumer, [message], [aggregate])
     return is_fresh
@@ -120,7 +125,7 @@ def _advance_locked(
     cursors = _lock_cursors(alias, consumer, aggregates)
     # bulk_update() takes time for each column, and usually the flag does not change.
     has_new = any(each.accepts_any_sequence for each in cursors.values())
-    columns = _POSITION if has_new else ("sequence",)
+    columns = _POSITION if has_new else ("sequence", "topics")
     moved: set[AggregateCursor] = set()
     passed: list[bool] = []
     dropped: list[tuple[Message, int]] = []
@@ -128,11 +133,9 @@ def _advance_locked(
         is_fresh = True
         if message.sequence is not None and message.is_ordered:
             cursor = cursors[_aggregate_of(message)]
-            is_fresh = cursor.raise_to(message.sequence)
+            is_fresh = cursor.take(message.sequence, message.topic)
             if is_fresh:
                 moved.add(cursor)
-            elif message.sequence == cursor.sequence and shares_change(alias, consumer, message):
-                is_fresh = True
             else:
                 dropped.append((message, cursor.sequence))
         passed.append(is_fresh)
@@ -150,7 +153,7 @@ def rewind(alias: str, consumer: str, messages: Sequence[Message]) -> None:
     for aggregate in sorted(sequences, key=lambda each: each.main_row):
         numbers = sequences[aggregate]
         at_last = _cursor_of(alias, consumer, aggregate).filter(sequence=max(numbers))
-        at_last.update(sequence=min(numbers) - 1)
+        at_last.update(sequence=min(numbers) - 1, topics=None)
 
 
 def raise_cursors(alias: str, consumer: str, sequences: Mapping[Aggregate, int | None]) -> None:

@@ -419,7 +419,8 @@ def consumer(
         records the message, so its database changes happen exactly once. With ``"seen"``, the
         function runs without a transaction, and may run more than once for the same message.
     :param drop_stale: If true, skip a message whose ``sequence`` is not higher than the highest one
-        that this consumer has seen for the same aggregate. Requires the transactional mode.
+        that this consumer has seen for the same aggregate, unless it is another topic's event of that
+        change. Requires the transactional mode.
     :param max_attempts: How many times a message is tried before it is dead-lettered, from 1 to
         32,000. The default is one more than the number of delays in ``retry``, or else
         ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``.

@@ -1,12 +1,10 @@
-"""Compare a message that ``drop_stale`` would drop with the others that had its sequence, and log it."""
+"""Log the messages that ``drop_stale`` drops, and report sequence numbers that a producer has reused."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
-
-from django.db.models import QuerySet
 
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.context import fitted
@@ -28,20 +26,6 @@ def source_of(message: Message) -> str:
     if message.is_received or message.source != outbox_settings().source:
         return fitted(message.source)
     return OWN_SOURCE
-
-
-def shares_change(alias: str, consumer: str, message: Message) -> bool:
-    """Return whether the inbox has the message's sequence only for other topics.
-
-    One change of an aggregate can enqueue several events, and none of them outdates another.
-    """
-    others = _latest_rows(alias, consumer).filter(
-        aggregate_type=message.aggregate_type,
-        aggregate_id=message.aggregate_id,
-        sequence=message.sequence,
-    )
-    topics = set(others.exclude(message_id=message.id).values_list("topic", flat=True))
-    return bool(topics) and topics.isdisjoint({message.topic, ""})
 
 
 def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]]) -> None:
@@ -90,7 +74,13 @@ def _ids_by_sequence(
     alias: str, consumer: str, messages: Sequence[Message]
 ) -> dict[tuple[str, str, int | None], set[UUID]]:
     """Return the ids of recently processed messages, by aggregate type, aggregate id and sequence."""
-    rows = _latest_rows(alias, consumer).filter(
+    rows = ProcessedMessage.objects.using(alias)
+    times = rows.order_by("-processed_at").values_list("processed_at", flat=True)
+    oldest = list(times[LATEST : LATEST + 1])
+    if oldest:
+        rows = rows.filter(processed_at__gte=oldest[0])
+    rows = rows.filter(
+        consumer=consumer,
         aggregate_id__in={message.aggregate_id for message in messages},
         sequence__in={message.sequence for message in messages},
     )
@@ -99,12 +89,3 @@ def _ids_by_sequence(
     for kind, identifier, sequence, message_id in rows.values_list(*columns):
         found.setdefault((kind, identifier, sequence), set()).add(message_id)
     return found
-
-
-def _latest_rows(alias: str, consumer: str) -> QuerySet[ProcessedMessage]:
-    rows = ProcessedMessage.objects.using(alias)
-    times = rows.order_by("-processed_at").values_list("processed_at", flat=True)
-    oldest = list(times[LATEST : LATEST + 1])
-    if oldest:
-        rows = rows.filter(processed_at__gte=oldest[0])
-    return rows.filter(consumer=consumer)

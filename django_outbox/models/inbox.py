@@ -130,6 +130,8 @@ class AggregateCursor(models.Model):
     accepts_any_sequence = models.BooleanField(
         _("accepts any sequence"), default=False, db_default=False, editable=False
     )
+    # The topics of the events that had ``sequence``, one on each line. NULL if they are unknown.
+    topics = models.TextField(null=True, editable=False)  # noqa: DJ001 - rows are added without it
 
     class Meta:
         required_db_features = DATABASE_FEATURES
@@ -155,6 +157,20 @@ class AggregateCursor(models.Model):
             return False
         self.sequence = sequence
         self.accepts_any_sequence = False
+        self.topics = None
+        return True
+
+    def take(self, sequence: int, topic: str) -> bool:
+        """Note an event, without saving, unless it is stale. Return whether it was noted.
+
+        One change of an aggregate can enqueue events of several topics, and none outdates another.
+        """
+        if self.raise_to(sequence):
+            self.topics = topic
+        elif sequence == self.sequence and self.topics and topic not in self.topics.split("\n"):
+            self.topics += f"\n{topic}"
+        else:
+            return False
         return True
 
 

@@ -11,7 +11,7 @@ from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.messages import Message
-from django_outbox.models import AggregateCursor, AuditEntry
+from django_outbox.models import AggregateCursor, AuditEntry, ProcessedMessage
 from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = on_every_database_and_mongodb
@@ -70,8 +70,9 @@ def test_a_stale_message_is_logged_as_info_and_a_repeated_sequence_as_an_error(n
 @pytest.mark.parametrize("name", ["single", "batch"])
 def test_events_of_one_change_do_not_outdate_each_other(name, handled):
     receive(name, 1, 2)
-    receive(name, 1, 2, topic="customer.moved")
+    receive(name, 1, 2, 2, topic="customer.moved")
     assert handled == [1, 2, 2]
+    ProcessedMessage.objects.all().delete()
     receive(name, 2)
     receive(name, 2, topic="customer.moved")
     assert handled == [1, 2, 2]
