@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
 from django_outbox.django_tasks.compat import (
@@ -149,6 +150,7 @@ class OutboxBackend(BaseTaskBackend):
         kwargs: Any,
         key: Key | None,
         headers: dict[str, str] | None = None,
+        given_id: UUID | None = None,
     ) -> KeyedResult[TaskResult[P, R]]:
         __traceback_hide__ = True
         from django_outbox.django_tasks.enqueuing import enqueue_task
@@ -157,7 +159,9 @@ class OutboxBackend(BaseTaskBackend):
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
         seal = should_encrypt(self.seal)
-        return enqueue_task(self, task, args, kwargs, seal=seal, key=key, headers=headers)
+        return enqueue_task(
+            self, task, args, kwargs, seal=seal, key=key, headers=headers, given_id=given_id
+        )
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Report if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import asdict
 from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Any
-from uuid import uuid7
+from uuid import UUID, uuid7
 
 from django_outbox.databases.guarding import refuse_other_thread
 from django_outbox.django_tasks.compat import (
@@ -41,6 +41,7 @@ def enqueue_task[**P, R](
     seal: bool,
     key: Key | None = None,
     headers: dict[str, str] | None = None,
+    given_id: UUID | None = None,
 ) -> KeyedResult[TaskResult[P, R]]:
     """Write the task message in the current transaction, or in a new one if none is open.
 
@@ -49,7 +50,7 @@ def enqueue_task[**P, R](
     as a duplicate. In that case, the ``TaskResult`` is that of the task which is already waiting.
     """
     __traceback_hide__ = True
-    given_id = uuid7()
+    given_id = given_id or uuid7()
     topic = fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
     # The id that enqueue will store, to which encrypted arguments are bound.
     message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))

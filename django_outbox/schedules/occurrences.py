@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import fields
 from datetime import datetime, timedelta
@@ -11,6 +12,7 @@ from types import FunctionType
 from typing import Any
 from uuid import UUID
 
+from django_outbox.conf import outbox_settings
 from django_outbox.context import InContext
 from django_outbox.databases import alias_for
 from django_outbox.deliveries.destinations import has_deliveries
@@ -27,10 +29,15 @@ from django_outbox.models import (
 )
 from django_outbox.producer import Event, enqueue
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
+from django_outbox.tenants import current_tenant
 
 
 def prepare(
-    declared: DeclaredSchedule, scheduled_for: datetime, *, may_be_late: bool = True
+    declared: DeclaredSchedule,
+    scheduled_for: datetime,
+    *,
+    may_be_late: bool = True,
+    message_id: UUID | None = None,
 ) -> Callable[[], UUID | None]:
     """Build an occurrence for the active tenant, and return a function that enqueues it.
 
@@ -41,11 +48,27 @@ def prepare(
     __traceback_hide__ = True
     headers = {SCHEDULE_HEADER: declared.name, SCHEDULED_FOR_HEADER: scheduled_for.isoformat()}
     if declared.task is not None:
-        return partial(_enqueue_task, declared, scheduled_for, headers, may_be_late)
+        return partial(_enqueue_task, declared, scheduled_for, headers, may_be_late, message_id)
     event = as_event(declared.event(scheduled_for) if is_built(declared) else declared.event)
     arguments = {each.name: getattr(event, each.name) for each in fields(event)}
     arguments["headers"] = {**(event.headers or {}), **headers}
+    arguments["message_id"] = event.message_id or message_id
     return lambda: enqueue(**arguments).message_id
+
+
+def occurrence_id(declared: DeclaredSchedule, scheduled_for: datetime, alias: str) -> UUID:
+    """Return the message id of an occurrence in the active tenant.
+
+    It is the same if a restore makes the schedule catch up, so other systems recognise the repeat.
+    """
+    parts = [
+        outbox_settings().source,
+        alias,
+        current_tenant(),
+        declared.name,
+        int(scheduled_for.timestamp()),
+    ]
+    return UUID(bytes=sha256(json.dumps(parts).encode()).digest()[:16], version=4)
 
 
 def is_built(declared: DeclaredSchedule) -> bool:
@@ -92,7 +115,11 @@ def as_event(given: Any) -> Event:
 
 
 def _enqueue_task(
-    declared: DeclaredSchedule, scheduled_for: datetime, headers: dict[str, str], may_be_late: bool
+    declared: DeclaredSchedule,
+    scheduled_for: datetime,
+    headers: dict[str, str],
+    may_be_late: bool,
+    message_id: UUID | None,
 ) -> UUID | None:
     __traceback_hide__ = True
     # Only some projects can import these.
@@ -104,7 +131,9 @@ def _enqueue_task(
         expires = start_options(task, backend.alias).get("expires")
         if may_be_late and isinstance(expires, timedelta):
             task = with_expiry(task, scheduled_for + expires)
-        keyed: Any = backend._enqueue(task, declared.args, dict(declared.kwargs), None, headers)
+        keyed: Any = backend._enqueue(
+            task, declared.args, dict(declared.kwargs), None, headers, message_id
+        )
         return UUID(keyed.result.id)
     # Django's immediate and dummy backends, which tests use, write no message.
     with InContext("", "", "", scheduled_for):

@@ -39,9 +39,10 @@ from django_outbox.databases import (
     serving,
 )
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
+from django_outbox.exceptions import DuplicateMessageId
 from django_outbox.foundation.orm.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
-from django_outbox.schedules.occurrences import is_unfinished, prepare, work_name
+from django_outbox.schedules.occurrences import is_unfinished, occurrence_id, prepare, work_name
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import current_tenant, in_served_outbox, sharing_tenant
@@ -224,7 +225,9 @@ class Store:
         work: QuerySet[Schedule] | None = None,
     ) -> bool:
         __traceback_hide__ = True
-        write: Callable[[], UUID | None] = prepare(declared, scheduled_for)
+        # An extra run has no progress, and is another message each time.
+        derived = occurrence_id(declared, scheduled_for, self.database.alias) if progress else None
+        write: Callable[[], UUID | None] = prepare(declared, scheduled_for, message_id=derived)
         changes = {"last_run_at": DatabaseNow(), "skipped_at": None, **progress}
 
         def commit() -> bool:
@@ -236,7 +239,8 @@ class Store:
                         handled_until=progress["handled_until"]
                     ):
                         return False
-                self.rows.filter(pk=row.pk).update(last_message_id=write())
+                with suppress(DuplicateMessageId):  # It was enqueued while the clock was ahead.
+                    self.rows.filter(pk=row.pk).update(last_message_id=write())
             return True
 
         return self.database.retrying(commit)

@@ -320,6 +320,20 @@ def test_nor_does_it_if_the_relays_share_a_heartbeat(database, kind):
     assert RelayProcess.objects.alive().count() <= 1
 
 
+def test_after_a_restore_an_occurrence_has_the_same_id():
+    def ids_of_two_occurrences():
+        Process().check("09:30", "10:00", "11:00")
+        ids = list(OutboxMessage.objects.order_by("id").values_list("message_id", flat=True))
+        for model in (OutboxMessage, Schedule, ScheduleTiming):
+            model.objects.all().delete()
+        return ids
+
+    tick()
+    first = ids_of_two_occurrences()
+    assert len(set(first)) == 2
+    assert ids_of_two_occurrences() == first
+
+
 def test_a_relay_reports_its_schedules():
     tick()
     Relay().drain()
