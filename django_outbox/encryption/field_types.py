@@ -10,7 +10,9 @@ import decimal
 import json
 import warnings
 from base64 import b64decode, b64encode
+from collections.abc import Buffer
 from datetime import UTC, date, datetime
+from enum import Enum
 from functools import cached_property
 from typing import Any
 
@@ -20,7 +22,6 @@ from django.core.validators import MaxLengthValidator
 from django.db import models
 from django.db.backends.utils import format_number
 from django.utils import timezone
-from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import compat
@@ -35,15 +36,18 @@ def _type_error(field: EncryptedField, expected: str, value: object) -> TypeErro
 
 
 class _Textual(EncryptedField):
-    """The base of the text fields. It rejects other types instead of storing their ``str()``."""
+    """The base of the text fields. It stores another type's ``str()`` as Django does, unless that is junk."""
 
     def to_plaintext(self, value: Any) -> str:
-        """Return the text unchanged, or raise ``TypeError`` if the value is not text."""
-        if isinstance(value, Promise):
-            value = str(value)
-        if not isinstance(value, str):
+        """Return the value as text, or raise ``TypeError`` if it has no useful text."""
+        if isinstance(value, str):
+            return value  # str() of an enum's member would be its name.
+        kind: Any = type(value)
+        has_text = kind.__str__ is not object.__str__ or isinstance(value, int | float)
+        is_name = isinstance(value, Enum) and not isinstance(value, models.Choices)
+        if not has_text or is_name or isinstance(value, Buffer):
             raise _type_error(self, "text", value)
-        return value  # str() of an enum's member would be its name.
+        return str(value)
 
     def from_plaintext(self, plaintext: bytes) -> str:
         """Decode the decrypted bytes as UTF-8."""

@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from typing import Any
+from uuid import UUID
 
 import pytest
 from django.core.exceptions import FieldError, ValidationError
@@ -255,7 +256,6 @@ def test_isnull_works_without_an_index():
 
 WRONG: list[tuple[str, Any]] = [
     ("text", b"bytes"),
-    ("text", 5),
     ("char", ["a"]),
     ("integer", "12a"),
     ("integer", 1.5),
@@ -391,3 +391,19 @@ def test_the_default_of_a_blank_binary_field_is_empty_bytes(database):
     field = EncryptedBinaryField(blank=True)
     of_a_migration = database.connection.SchemaEditorClass._effective_default(field)
     assert field.to_plaintext(of_a_migration) == field.to_plaintext(field.get_default()) == b""
+
+
+@pytest.mark.parametrize(
+    "value", [12345, True, Decimal("4.20"), UUID(int=7), date(1990, 2, 3), KeyError("a")]
+)
+def test_a_text_field_converts_other_types_as_django_does(value):
+    Customer.objects.create(surname=value)
+    assert Customer.objects.get(surname=value).surname == str(value)
+
+
+@pytest.mark.parametrize(
+    "value", [b"Ada", ["Ada"], {"name": "Ada"}, object(), Enum("Names", "ADA").ADA]
+)
+def test_a_text_field_refuses_a_value_without_a_useful_text(value):
+    with pytest.raises(TypeError, match="expected text"):
+        Customer.objects.create(surname=value)
