@@ -373,12 +373,11 @@ def _handle(call: _Call, reservation: Reservation, policy: IdempotencyPolicy) ->
             return response
         if not reservation.is_held:  # The project's code has bypassed the framework's checks.
             if response.status_code >= HTTPStatus.BAD_REQUEST and not work.has_written():
-                transaction.set_rollback(True, using=policy.using)
+                work.end_without_writes()
                 return response
             reservation.take(call.request)
         if response.status_code in _TRY_AGAIN and not work.has_written():
-            # This also undoes a write that cannot be seen, such as one in an SQL function.
-            transaction.set_rollback(True, using=policy.using)
+            work.end_without_writes()
         else:
             is_success = response.status_code < HTTPStatus.MULTIPLE_CHOICES
             is_turned_away = not is_success and not work.has_written()

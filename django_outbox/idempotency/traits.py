@@ -49,7 +49,7 @@ _NEUTRAL_COOKIE = re.compile(
 _SERVER_VARIABLES = ("REMOTE_USER", "SSL_CLIENT_S_DN")
 _CREDENTIAL = re.compile(r"auth|token|jwt|key|secret|pass|credential|session", re.IGNORECASE)
 _SELECTOR = re.compile(
-    r"(.*-)?(tenant|org|organi[sz]ation|account|workspace|company|team|project|shop|store|site)"
+    r"(?!sec-)(.*-)?(tenant|org|organi[sz]ation|account|workspace|company|team|project|shop|store|site)"
     r"(-?(id|uuid|slug|name|code))?",
     re.IGNORECASE,
 )

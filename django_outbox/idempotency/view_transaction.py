@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from http import HTTPStatus
 from typing import Any
 
@@ -158,12 +159,25 @@ class ViewTransaction:
             self._before_view(request)
 
     def has_written(self) -> bool:
-        """Return whether the view has changes or ``on_commit`` callbacks that a commit would keep."""
+        """Return whether the view has made changes that can be committed."""
+        return bool(self._writes.changes) and not self._is_undone_by_server
+
+    def end_without_writes(self) -> None:
+        """Undo any write that cannot be seen, such as one in an SQL function, unless callbacks would be lost."""
         has_callbacks = compat.commit_callbacks(self._connection) > self._earlier_callbacks
-        # On MySQL, a deadlock that the view has caught has undone the changes.
-        return bool(self._writes.changes or has_callbacks) and not compat.had_errors(
-            self._connection
-        )
+        if not has_callbacks or self._is_undone_by_server:
+            transaction.set_rollback(True, using=self.alias)
+
+    @cached_property
+    def _is_undone_by_server(self) -> bool:
+        """Whether MySQL has rolled the view's work back, in a deadlock that the view has caught."""
+        if not compat.had_errors(self._connection):
+            return False
+        try:
+            self._database.refuse_undone(self._effect)
+        except EffectUndone:
+            return True
+        return False
 
     def judge(self, response: Any, *, may_be_undone: bool = False) -> None:
         """Mark the view's work for rollback if the view has failed.

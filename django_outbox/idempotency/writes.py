@@ -76,7 +76,8 @@ class Writes:
         if self._script is not None and not many:
             self._script.append((sql, params))
         if text.startswith("ROLLBACK TO"):
-            self.changes = {each for each in self.changes if not any(n in text for n in each)}
+            undone = text.split()[-1].strip('"`')
+            self.changes = {each for each in self.changes if undone not in each}
         elif may_have_rows and savepoints not in self.changes and list(written_tables(text, None)):
             self.changes.add(savepoints)
         return result

@@ -254,7 +254,9 @@ def test_a_users_response_is_not_replayed_for_another_organisation(database, hea
     client.force_login(get_user_model().objects.create(username="ada"))
     post("/redirect", client=client, headers={header: "north"})
     assert_problem(post("/redirect", client=client, headers={header: "south"}), 422, "reused")
-    assert REPLAYED in post("/redirect", client=client, headers={header: "north", "X-App": "2"})
+    assert REPLAYED in post(
+        "/redirect", client=client, headers={header: "north", "Sec-Fetch-Site": "none"}
+    )
     assert booked() == 1
 
 

@@ -1,12 +1,13 @@
 """@idempotent_request rolls back the view's work, and nothing that the framework did before it."""
 
 import asyncio
+from contextlib import suppress
 from uuid import uuid4
 
 import pytest
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.http import Http404, HttpResponse
 from django.template import engines
 from django.template.response import TemplateResponse
@@ -264,7 +265,7 @@ def test_a_statement_that_would_commit_a_part_of_the_view_is_refused(database):
 
 
 @pytest.mark.parametrize("status", [403, 409])
-def test_the_callback_of_a_view_that_returns_a_refusal_runs_once(status):
+def test_a_returned_refusal_keeps_its_callback_and_leaves_the_key_unused(status):
     alerts = []
 
     @idempotent_request
@@ -276,4 +277,20 @@ def test_the_callback_of_a_view_that_returns_a_refusal_runs_once(status):
     for _attempt in range(2):
         request = RequestFactory().post("/x", b"1", content_type="text/plain", headers=headers)
         assert view(request).status_code == status
-    assert alerts == ["sent"]
+    assert alerts == ["sent", "sent"]
+
+
+@on_postgresql_and_mysql
+def test_a_refusal_keeps_its_writes_after_an_error_that_a_savepoint_has_contained():
+    @idempotent_request
+    def view(request):
+        LedgerEntry.objects.create(account="before")
+        with suppress(DatabaseError), transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("SELECT missing_column")
+        LedgerEntry.objects.create(account="after")
+        return HttpResponse(status=409)
+
+    headers = {"Idempotency-Key": str(uuid4())}
+    for _attempt in range(2):
+        view(RequestFactory().post("/x", b"1", content_type="text/plain", headers=headers))
+    assert take_entries() == ["after", "before"]
