@@ -47,6 +47,8 @@ class NoticingCutStatements:
 
     def __enter__(self) -> None:
         opened.prepare_all(_watch)
+        if _closed:  # An ordinary task of this thread has met its limit.
+            _closed.difference_update(connections.all(initialized_only=True))
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         __traceback_hide__ = True

@@ -28,6 +28,7 @@ from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.connecting import own_connection
 from django_outbox.databases.errors import (
+    disconnected_alias,
     idled_out,
     is_disk_full,
     lost_connection,
@@ -94,6 +95,9 @@ class CountingLosses:
         seconds = monotonic() - self._began
         loss = database_for(self._alias).loss
         if loss is None:
+            # A database that is down refuses the next connection, which is not counted.
+            if other := disconnected_alias(error):
+                count_lost_connection(self._consumer, other, self._messages, error, seconds)
             return
         if not lost_connection(error):
             error.__cause__ = loss
@@ -103,12 +107,16 @@ class CountingLosses:
 def is_outage(error: BaseException, alias: str) -> bool:
     """Return whether a database that a handler needs is away. ``alias`` is the handler's own.
 
-    A database is read-only during a failover. One that no router chooses for writes is a replica, and stays so.
+    A database is read-only during a failover, but a replica stays so. A replica is a test mirror or has the
+    name of the handler's database, and no router chooses it for writes.
     """
     if not lost_connection(error):
         return False
     refusing = read_only_alias(error)
-    if refusing in (None, alias, DEFAULT_DB_ALIAS, *outbox_settings().databases):
+    if refusing is None or refusing in (alias, DEFAULT_DB_ALIAS, *outbox_settings().databases):
+        return True
+    theirs = connections.settings[refusing]
+    if not theirs["TEST"].get("MIRROR") and theirs["NAME"] != connections.settings[alias]["NAME"]:
         return True
     with suppress(Exception):  # A router may need a request or a tenant.
         return any(router.db_for_write(model) == refusing for model in apps.get_models())

@@ -167,6 +167,12 @@ def lost_connection(error: BaseException) -> bool:
     return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
 
 
+def disconnected_alias(error: BaseException) -> str | None:
+    """Return the alias of the database whose open connection has ended with this error or one of its causes."""
+    ended = (each for each in _chain(error) if getattr(each, "outbox_disconnected", False))
+    return getattr(next(ended, None), "outbox_alias", None)
+
+
 def read_only_alias(error: BaseException) -> str | None:
     """Return the alias of the database that has refused a write, if that is this error or one of its causes."""
     for each in _chain(error):

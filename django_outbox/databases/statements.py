@@ -73,7 +73,7 @@ def _statements(sql: str, mysql: MySQLServer | None) -> Iterator[list[str]]:
 
 _SESSION_SETTING: Final = re.compile(
     r"""
-      (?:^|;) \s* SET \s+ (?!(?:LOCAL|TRANSACTION|CONSTRAINTS)\b)
+      (?:^|;) (?: \s | --[^\n]*\n | /\*[^*]*\*/ )*+ SET \s+ (?!(?:LOCAL|TRANSACTION|CONSTRAINTS)\b)
     | \bset_config \s* \( (?: [^()] | \([^()]*\) )* , \s* false \s* \)
     """,
     re.IGNORECASE | re.VERBOSE,

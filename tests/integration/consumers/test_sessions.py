@@ -2,6 +2,7 @@
 
 from contextlib import closing, suppress
 from itertools import count
+from types import SimpleNamespace
 from uuid import uuid4
 
 import psycopg
@@ -9,7 +10,15 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
 from django_outbox.conf import LOCAL_PUBLISHER
-from django_outbox.consumers import Consumer, Mode, Processed, consumer, process_once, sessions
+from django_outbox.consumers import (
+    Consumer,
+    Mode,
+    Processed,
+    consumer,
+    lost_connections,
+    process_once,
+    sessions,
+)
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import Ack, RetryLater
 from django_outbox.databases.connecting import may_have_ended, own_connection
@@ -134,6 +143,7 @@ def test_every_kind_of_failure_ends_the_session(other, ending):
     ("sql", "keeps_session"),
     [
         ("SET app.tenant = 'north'", False),
+        ("-- report\n/* slow */ SET app.tenant = 'north'", False),
         ("SELECT 1; set session app.tenant to north", False),
         ("SELECT set_config('app.tenant', lower('North'), false)", False),
         ("SET LOCAL app.tenant = 'north'", True),
@@ -244,13 +254,22 @@ class ToSecond:
 
 
 @on_postgresql_and_mysql
-@pytest.mark.parametrize(("routers", "status"), [([], "dead"), ([ToSecond()], "pending")])
+@pytest.mark.parametrize(
+    ("routers", "suffix", "status"),
+    [([], "", "dead"), ([ToSecond()], "", "pending"), ([], "_legacy", "pending")],
+)
 def test_a_write_to_a_replica_fails_but_a_read_only_primary_is_an_outage(
-    shop, settings, other, routers, status
+    shop, settings, monkeypatch, other, routers, suffix, status
 ):
     characteristics = "CHARACTERISTICS AS" if other.vendor == "postgresql" else ""
     ask(f"SET SESSION {characteristics} TRANSACTION READ ONLY", on=other)
     other.alias = "second"
+    second = {"NAME": connections.settings["default"]["NAME"] + suffix, "TEST": {}}
+    monkeypatch.setattr(
+        lost_connections,
+        "connections",
+        SimpleNamespace(settings={**connections.settings, "second": second}),
+    )
     settings.DATABASE_ROUTERS = routers
     delete = f"DELETE FROM {LedgerEntry._meta.db_table}"
     shop.task(mode="seen", fail_on=Exception)(lambda message: ask(delete, on=other))
@@ -270,3 +289,17 @@ def test_too_many_parameters_are_no_outage(shop):
     send(1)
     shop.work()
     assert states() == [("dead", 1)]
+
+
+@on_postgresql_and_mysql
+def test_losing_another_connection_every_time_ends_in_a_dead_letter(shop, other, monkeypatch):
+    monkeypatch.setattr(lost_connections, "MAX_LOST_CONNECTIONS", 0)
+
+    @shop.task(mode="seen")
+    def ledger(message):
+        ask("kill", ask("session", on=other))
+        wait_until(lambda: not ask("session", on=other), "the session has ended")
+
+    send(1)
+    shop.work()
+    assert [each for each, _attempts in states()] == ["dead"]

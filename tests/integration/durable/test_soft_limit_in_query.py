@@ -89,3 +89,14 @@ def test_a_task_can_call_the_next_one(durable, worker):
     worker.take().run().report()
     worker.take().run().report()
     assert booked() == [2]
+
+
+def test_the_limit_of_an_ordinary_task_does_not_fail_the_next_handler(shop):
+    shop.task(max_attempts=1)(deliveries.book)
+    deliveries.send(1)
+    shop.work()
+    only_catches()
+    connection.close()
+    deliveries.send(2)
+    shop.work()
+    assert deliveries.states() == [("done", 1), ("done", 1)]
