@@ -222,8 +222,9 @@ class StoresCalls(bootsteps.StartStopStep):
     def make_room(self, held: _Held) -> None:
         """Raise the prefetch limit while this message is held, so that it takes no other message's place."""
         if not held.has_room and (held in self._held or held in self._delayed):
-            held.has_room = True
-            self._consumer.qos.increment_eventually()
+            before = self._consumer.qos.value
+            # Celery's worker_eta_task_limit can keep the limit from rising.
+            held.has_room = self._consumer.qos.increment_eventually() > before
 
     def _return_room(self, held: _Held) -> None:
         if held.has_room:
