@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from django.core.checks import CheckMessage, Error
@@ -24,7 +25,10 @@ def check_discovery(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     name = f"{package}.events"
     spec: Any = find_spec(name)
-    if "@event_type" in (spec.loader.get_source(name) or ""):
+    files = [Path(spec.origin)] if spec.origin else []
+    for folder in spec.submodule_search_locations or ():
+        files += Path(folder).rglob("*.py")
+    if any(each.is_file() and b"@event_type" in each.read_bytes() for each in files):
         yield Error(
             f"Nothing imports the event types in {name}, so their events would not be validated, and"
             " their personal fields would be stored in plaintext.",

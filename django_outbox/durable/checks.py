@@ -395,7 +395,7 @@ def exclusion_misses_task(pattern: str, task: str) -> checks.Error:
         f" match {task!r}, whose calls are rolled back with their transaction?",
         hint="Check the spelling. '*' stands for one word of a name, and '#' for any number of words. If"
         " the pattern is for another project's task, silence this check.",
-        id="django_outbox.E308",
+        id="django_outbox.E311",
     )
 
 

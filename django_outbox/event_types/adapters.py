@@ -723,7 +723,12 @@ def refuse_overridden_annotations(kind: type[Any], seen: set[Any]) -> None:
         if is_excluded or _own_keywords(field_type, extras):
             continue
         for base in kind.__mro__[1:]:
-            if any(n == name and any(_own_keywords(t, e)) for n, t, e in _class_fields(base)):
+            keywords = [
+                on for n, t, e in _class_fields(base) if n == name for on in _own_keywords(t, e)
+            ]
+            if keywords and not any(keywords):
+                break
+            if keywords:
                 raise ValueError(
                     f"{kind.__name__}.{name} lacks the x-gdpr annotation that it has in"
                     f" {base.__name__}, so it would be sent in plaintext. Repeat the annotation, with"

@@ -26,7 +26,6 @@ from urllib.parse import quote
 
 from django_outbox.context import fitted
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages import (
     JSON_CONTENT_TYPE,
     JSON_DECODER,
@@ -504,18 +503,18 @@ def _data(event: Mapping[str, Any]) -> str:
         raise MalformedMessage("data_base64", "is not UTF-8 text in base64") from None
 
 
-#: Celery decodes UUIDs, decimals and times to objects. They become the text that ``enqueue()`` writes.
-_write_json = ExactJSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
-
-
-def payload_text(part: str, payload: object) -> str:
+def payload_text(part: str, payload: object, encoder: type[json.JSONEncoder] | None = None) -> str:
     """Return the JSON text of a payload that a transport has already parsed.
+
+    Celery decodes UUIDs, decimals and times to objects, which need an ``encoder``.
 
     :raises MalformedMessage: If the payload cannot be written as JSON. ``part`` is the name that
         the error uses for the payload.
     """
     try:
-        text = _write_json(payload)
+        text = json.dumps(
+            payload, cls=encoder, ensure_ascii=False, separators=(",", ":"), allow_nan=False
+        )
     except ValueError:
         raise MalformedMessage(part, "is not JSON: it contains NaN or Infinity") from None
     except TypeError, RecursionError:

@@ -16,6 +16,7 @@ from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.policy import Failed, Postpone, RetryLater, disposition_of
 from django_outbox.exceptions import MalformedMessage, RejectMessage
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.foundation.logs.error_details import error_summary
 from django_outbox.messages import Message
 from django_outbox.runtime.isolation import own_context, run_for_caller
@@ -51,6 +52,7 @@ def _event_in(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Messa
             task_id=request.id or "",
             task=task.outbox_consumer.name,
             attempt=attempt_number(request),
+            encoder=ExactJSONEncoder,
         )
     except MalformedMessage as error:
         if request.called_directly:

@@ -37,6 +37,7 @@ from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mod
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
 from django_outbox.databases.errors import is_disk_full, is_retryable, lost_connection
 from django_outbox.encryption.exceptions import JournalError, is_about_erased, provider_outage
+from django_outbox.event_types.nested_models import is_model
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     PostponeMessage,
@@ -366,10 +367,12 @@ class ConsumerMixin:
             raise
 
     def _refuse_other_arguments(self, args: Any = None, kwargs: Any = None, **options: Any) -> None:
-        has_other_args = args is not None and [getattr(each, "id", None) for each in args] != [
-            each.id for each in self.request.args
-        ]
-        if has_other_args or kwargs:
+        if args is None and not kwargs:
+            return
+        [event] = self.request.args
+        given = [*(args or ()), *(kwargs or {}).values()]
+        # With pydantic=True, the handler has only the model that was made from the payload.
+        if len(given) != 1 or not (is_model(given[0]) or _is_same_event(given[0], event)):
             raise RejectMessage(
                 "self.retry() cannot change the arguments of a consumer task, which would start again"
                 " with the same event. Read self.request.retries, or enqueue an event for the next step."
@@ -513,3 +516,7 @@ def _is_not_for_celery_to_retry(error: object) -> bool:
 
 def _seconds_until(eta: datetime) -> float:
     return max((maybe_make_aware(eta) - datetime.now(UTC)).total_seconds(), 0.0)
+
+
+def _is_same_event(given: object, event: Message) -> bool:
+    return isinstance(given, Message) and given.id == event.id

@@ -106,7 +106,8 @@ def task_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             count.number,
         )
         advice = _(
-            "Restart the workers of the queue '%(queue)s' with code that has the task. Its calls wait"
+            "Restart the workers of the queue '%(queue)s' with code that has the task. If you have"
+            " renamed it, pass the old name as name=… to its decorator. Its calls wait"
             " until then, and never become dead letters. If the task is gone, discard them with the"
             " following command. To also discard the calls that no worker has tried yet, in every"
             " queue, leave out --error. Run manage.py outbox_discard --status pending --task %(name)s"

@@ -19,7 +19,6 @@ from django.db.models.lookups import Contains, GreaterThan
 
 from django_outbox.encryption import crypto
 from django_outbox.encryption.conf import keyring, settings_problems, writes_plaintext
-from django_outbox.encryption.databases import has_other_sessions
 from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, one_line
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.queries import stored_text
@@ -115,21 +114,21 @@ def hidden_exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
     )
 
 
-def misreading(model: Any, old: Any, new: Any, using: str) -> str | None:
-    """Return why running processes with the plain field ``old`` would misread ``new``, or None.
+def misreading(model: Any, old: Any, new: Any) -> str | None:
+    """Return why processes with the plain field ``old`` cannot share the column with ``new``, or None.
 
-    A stopped site may use ``WRITE_PLAINTEXT`` too, so the database must have other sessions.
+    ``WRITE_PLAINTEXT`` suggests that such processes go on running, but a stopped site may use it too.
     """
     if capacity(old) or not isinstance(new, EncryptedField) or settings_problems():
         return None
     context = new.seal_context or _name(model, old)
-    if not (writes_plaintext(context) and has_other_sessions(connections[using])):
+    if not writes_plaintext(context):
         return None
     return (
         f"The column of {_name(model, old)} becomes text, which processes with the"
-        f" {type(old).__name__} would misread, and others are connected to the database. Stop them for"
-        f' migrate. If none of them has the old code, list "{context}" in ALLOW_PLAINTEXT instead of'
-        f" WRITE_PLAINTEXT. If they must keep running, see {_GUIDE}#use-a-second-column."
+        f' {type(old).__name__} misread. Stop them for migrate, and list "{context}" in'
+        " ALLOW_PLAINTEXT instead of WRITE_PLAINTEXT. If they must keep running, see"
+        f" {_GUIDE}#use-a-second-column."
     )
 
 

@@ -32,7 +32,7 @@ from django_outbox.encryption.conversion.alterations import (
 from django_outbox.encryption.conversion.collations import lost_comparison
 from django_outbox.encryption.conversion.lineage import Lineage, in_order, key_of, runs_code
 from django_outbox.encryption.conversion.results import Results, is_migrated
-from django_outbox.encryption.databases import lock_before_altering
+from django_outbox.encryption.databases import has_other_sessions, lock_before_altering
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.scanning.locations import hides_stored_rows
 from django_outbox.foundation.migrating import compat
@@ -187,7 +187,10 @@ class Guard:
         warning = exposure(model, old, new, self.using)
         if warning and (migration, (model._meta.model_name, old.name)) in self.final:
             raise self._refusal(migration, "The column was not changed.", warning)
-        if warning := warning or hidden_exposure(model, old, new, self.using):
+        warning = warning or hidden_exposure(model, old, new, self.using)
+        if not warning and (misread := misreading(model, old, new)) and self._has_rows(model):
+            warning = misread
+        if warning:
             self.stdout.write(f"\nWarning: {warning}\n")
 
     def _check_ahead(self, migrations: Sequence[Migration], apps: Any, outcome: str) -> None:
@@ -214,10 +217,11 @@ class Guard:
                 f"Applying {migration} would make lookups miss rows in the database"
                 f" {self.using!r}. {outcome}\n{problem}"
             )
-        if (problem := misreading(model, old, new, self.using)) and self._has_rows(model):
+        problem = misreading(model, old, new)
+        if problem and self._has_rows(model) and has_other_sessions(connections[self.using]):
             raise AlterationRefused(
-                f"Applying {migration} would break running code in the database {self.using!r}."
-                f" {outcome}\n{problem}"
+                f"Applying {migration} may break running code, because others are connected to the"
+                f" database {self.using!r}. {outcome}\n{problem}"
             )
 
     def _changes(

@@ -136,7 +136,7 @@ def test_a_pattern_that_celery_would_read_differently_is_reported(durable, key):
 def test_an_exclusion_that_misses_its_task_is_an_error(durable, pattern, errors):
     durable.task("shop.tasks.audit_log")(book)
     durable.configure(DURABLE=["#"], EXCLUDE=[pattern])
-    assert len(reported("django_outbox.E308")) == errors
+    assert len(reported("django_outbox.E311")) == errors
 
 
 @pytest.mark.parametrize(

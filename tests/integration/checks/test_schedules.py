@@ -138,8 +138,8 @@ def test_so_are_event_types_but_no_other_module_of_that_name(tmp_path):
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
         project.env["DJANGO_SETTINGS_MODULE"] = "config.settings"
         project.write("config/settings.py", SETTINGS)
-        project.write("config/events.py", "CONCERTS = []")
+        project.write("config/events/concerts.json", "[]")
         ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
         assert "django_outbox.E175" not in project.run(ids)
-        project.write("config/events.py", declaration)
+        project.write("config/events/orders.py", declaration)
         assert "django_outbox.E175" in project.run(ids)

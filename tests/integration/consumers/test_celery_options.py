@@ -205,6 +205,7 @@ def test_a_delivery_is_rolled_back_and_retried_although_the_handler_catches_the_
         (lambda message: {"args": [message, 2]}, "dead"),
         (lambda message: {"args": [{"page": 2}]}, "dead"),
         (lambda message: {"args": [message], "kwargs": {}}, "pending"),
+        (lambda message: {"args": [], "kwargs": {"message": message}}, "pending"),
     ],
 )
 def test_a_retry_with_other_arguments_is_refused(shop, arguments, status):

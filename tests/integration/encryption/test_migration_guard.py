@@ -15,7 +15,7 @@ from django_outbox.encryption import (
     EncryptedDecimalField,
     EncryptedIntegerField,
 )
-from django_outbox.encryption.conversion import alterations
+from django_outbox.encryption.conversion import alterations, migration_guard
 from django_outbox.encryption.conversion.migration_guard import AlterationRefused
 from tests.integration.encryption.conftest import put_stored
 from tests.integration.encryption.history import (
@@ -96,12 +96,12 @@ def test_a_column_that_is_not_text_is_not_converted_beside_old_code(rings, earli
 
 
 def test_a_stopped_site_may_write_plaintext_into_a_column_that_was_not_text(rings, monkeypatch):
-    monkeypatch.setattr(alterations, "has_other_sessions", lambda connection: False)
+    monkeypatch.setattr(migration_guard, "has_other_sessions", lambda connection: False)
     rings(WRITE_PLAINTEXT=[CONTEXT])
     with history(create(models.BooleanField()), [], alter(EncryptedBooleanField())):
         migrate(1)
         cards(1).create(value=False)
-        migrate(3)
+        assert "BooleanField misread" in migrate(3)
         assert cards(3).get().value is False
 
 

@@ -138,6 +138,7 @@ def from_celery(
     task: str,
     attempt: int = 1,
     unusable: Unusable | None = None,
+    encoder: type[json.JSONEncoder] | None = None,
 ) -> Message:
     """Convert a task's argument and headers to a ``Message``, or raise ``MalformedMessage``.
 
@@ -165,7 +166,7 @@ def from_celery(
         )
     return message_from(
         {"id": task_id, "type": task, **attributes},
-        payload_text("argument", argument),
+        payload_text("argument", argument, encoder),
         own,
         attempt=attempt,
         unusable=unusable,

@@ -19,6 +19,7 @@ from django_outbox.brokers.celery.events.options import LATER_STEPS
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.receiving import Arrival
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.foundation.libraries.json_encoder import ExactJSONEncoder
 from django_outbox.messages import JSON_CONTENT_TYPE, Message
 from django_outbox.messages.amqp import from_amqp, is_plain_event
 from django_outbox.messages.cloudevents import payload_text
@@ -161,4 +162,8 @@ class ReceivedCall:
             ]
         headers = {"lang": "py", **self.headers}
         properties = properties._replace(headers=headers, content_type=JSON_CONTENT_TYPE)
-        return replace(self, properties=properties, body=payload_text("argument", call).encode())
+        return replace(
+            self,
+            properties=properties,
+            body=payload_text("argument", call, ExactJSONEncoder).encode(),
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
@@ -11,7 +12,7 @@ from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.exceptions import ConflictingEvent, ImproperlyConfiguredOutbox
 from django_outbox.producer import enqueue
 
 #: Receivers recognise the events by this aggregate type, whatever their topics are.
@@ -71,7 +72,8 @@ def _send(topic: str, cls: type, subject: Subject, message_id: UUID | None) -> N
     _declare(topic, cls)
     # An erasure that overtook the person's return, or the other way round, would reverse the result.
     is_ordered = bool(outbox_settings().begin_anew_topic)
-    with database_for(outbox_alias()).atomic():
+    # If the topic has been renamed, a repeated erasure was announced under the old one.
+    with database_for(outbox_alias()).atomic(), suppress(ConflictingEvent):
         enqueue(
             topic,
             {"kind": subject.kind, "id": subject.id},

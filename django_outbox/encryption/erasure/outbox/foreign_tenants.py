@@ -6,8 +6,9 @@ from threading import get_ident
 
 from django_outbox.encryption.subjects import Subject
 from django_outbox.exceptions import RejectMessage
+from django_outbox.foundation.orm.tenancy import configured
 from django_outbox.runtime.limits import running_in
-from django_outbox.tenants import TENANT_HEADER, configured
+from django_outbox.tenants import TENANT_HEADER
 
 
 def refuse_tenants_number(subject: Subject) -> None:
