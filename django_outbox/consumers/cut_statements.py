@@ -18,7 +18,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat, opened
 from django_outbox.databases.errors import lost_connection
-from django_outbox.databases.interrupting import is_in_mid_statement
+from django_outbox.databases.interrupting import is_ended_by_interruptions, is_in_mid_statement
 from django_outbox.exceptions import (
     HandlerStopped,
     PostponeMessage,
@@ -74,7 +74,7 @@ def _is_symptom(error: BaseException) -> bool:
 
 
 def _watch(connection: BaseDatabaseWrapper) -> None:
-    if connection.vendor == "mysql":
+    if is_ended_by_interruptions(connection):
         opened.wrap(connection, _noticing)
 
 

@@ -95,9 +95,8 @@ class CountingLosses:
         seconds = monotonic() - self._began
         loss = database_for(self._alias).loss
         if loss is None:
-            # A database that is down refuses the next connection, which is not counted.
             if other := disconnected_alias(error):
-                count_lost_connection(self._consumer, other, self._messages, error, seconds)
+                _refuse_idling(other, error, seconds)
             return
         if not lost_connection(error):
             error.__cause__ = loss
@@ -132,8 +131,7 @@ def count_lost_connection(
     :raises RejectMessage: A message's count exceeds ``MAX_LOST_CONNECTIONS``. Without this limit, a
         statement that crashes the server or is too large for it would be retried forever.
     """
-    if idled_out(error, anywhere=True) or _has_outlasted_timeout(alias, error, seconds):
-        raise TransactionMisused(IDLED_OUT) from error
+    _refuse_idling(alias, error, seconds)
     if len(_unstored) > _MAX_COUNTED:
         _unstored.clear()
     _unstored.update((consumer, message.id) for message in messages)
@@ -143,6 +141,11 @@ def count_lost_connection(
         )
         rejection.outbox_cause = Cause.RAISED
         raise rejection from error
+
+
+def _refuse_idling(alias: str, error: Exception, seconds: float) -> None:
+    if idled_out(error, anywhere=True) or _has_outlasted_timeout(alias, error, seconds):
+        raise TransactionMisused(IDLED_OUT) from error
 
 
 def record_success(alias: str, record: Callable[[], object]) -> None:

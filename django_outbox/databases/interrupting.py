@@ -105,6 +105,11 @@ def _only_rollback(action: int, operation: str | None, *_: object) -> int:
     return sqlite3.SQLITE_OK if is_rollback else sqlite3.SQLITE_DENY
 
 
+def is_ended_by_interruptions(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the driver drops its connection if an exception interrupts a statement."""
+    return connection.vendor == "mysql"
+
+
 def is_in_mid_statement(connection: BaseDatabaseWrapper) -> bool:
     """Return whether an exception has left PostgreSQL's driver waiting for a result. It then runs nothing."""
     driver: Any = connection.connection if connection.vendor == "postgresql" else None

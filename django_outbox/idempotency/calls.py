@@ -130,7 +130,8 @@ _AS_TEXT: Final = "$json"
 _USED_TWICE = (
     "The handler has called once_outside() twice with the same name, so the second request was"
     " not made. Give each request its own name. The first request may have been made, so keep"
-    " its name for this message, or a requeue will make it again."
+    " its name for this message, or a requeue will make it again. To retry one request, keep its name"
+    " and let the handler fail."
 )
 _REMEDY = (
     "Declare the consumer with mode='seen', and call once_outside outside of transaction.atomic()."

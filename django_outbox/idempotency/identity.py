@@ -46,7 +46,9 @@ def parse_key(header: str) -> str:
     elif _BARE.fullmatch(text):
         key = text
     else:
-        raise MalformedKey("is neither a quoted string (RFC 9651) nor visible ASCII characters")
+        raise MalformedKey(
+            "is neither a quoted string (RFC 9651) nor visible ASCII without commas and quotes"
+        )
     if not 1 <= len(key) <= MAX_KEY:
         raise MalformedKey(f"must have 1 to {MAX_KEY} characters")
     return key

@@ -24,6 +24,7 @@ from django_outbox.consumers.policy import Ack, RetryLater
 from django_outbox.databases.connecting import may_have_ended, own_connection
 from django_outbox.databases.connection_cache import borrowed_connection
 from django_outbox.exceptions import PostponeMessage
+from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
 from tests.support.celery_shop import shop
 from tests.support.databases import on_postgresql, on_postgresql_and_mysql
@@ -291,15 +292,15 @@ def test_too_many_parameters_are_no_outage(shop):
     assert states() == [("dead", 1)]
 
 
-@on_postgresql_and_mysql
-def test_losing_another_connection_every_time_ends_in_a_dead_letter(shop, other, monkeypatch):
-    monkeypatch.setattr(lost_connections, "MAX_LOST_CONNECTIONS", 0)
-
-    @shop.task(mode="seen")
+@on_postgresql
+def test_idling_out_of_another_connection_counts_an_attempt(shop, other):
+    @shop.task(mode="seen", fail_on=Exception, max_attempts=2)
     def ledger(message):
-        ask("kill", ask("session", on=other))
-        wait_until(lambda: not ask("session", on=other), "the session has ended")
+        ask("SET idle_session_timeout = 50", on=other)
+        wait_until(lambda: may_have_ended(other.connection), "the session has ended")
+        ask("session", on=other)
 
     send(1)
     shop.work()
-    assert [each for each, _attempts in states()] == ["dead"]
+    assert [attempts for _status, attempts in states()] == [1]
+    assert "idle" in Delivery.objects.get().last_error
