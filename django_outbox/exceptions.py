@@ -276,22 +276,18 @@ class RejectMessage(OutboxError):
 
 
 class ConflictingEvent(RejectMessage):
-    """The id of an event belongs to a stored one with another topic, or in a handler another payload.
+    """A handler or task has enqueued an event whose id belongs to a stored event with other content.
 
     ``on_conflict="ignore"`` would have dropped it, although it may be a correction. Nothing was written.
     """
 
     def __init__(self, topic: str, message_id: UUID, difference: str) -> None:
-        advice = (
-            "If it is a corrected reply, send it with reply(). If it is another event, give it another"
-            " id. If the stored event is enough, as when only the current time differs, remove"
-            ' on_conflict="ignore" and catch DuplicateMessageId. Then requeue this message.'
-        )
-        if difference == "topic":
-            advice = "Derive the id from the topic too. To correct a reply, send it with reply()."
         super().__init__(
             f"The event {topic!r} was not enqueued, because its id {message_id} belongs to a stored event"
-            f" with another {difference}. {advice}"
+            f" with another {difference}. If it is a corrected reply, send it with reply(). If it is"
+            " another event, give it another id. If the stored event is enough, as when only the current"
+            ' time differs, remove on_conflict="ignore" and catch DuplicateMessageId. Then requeue this'
+            " message."
         )
 
 

@@ -134,8 +134,8 @@ def enqueue(
     :raises WrongDatabase: ``using`` has no outbox, or the business change is in another database.
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises DuplicateMessageId: The message id already exists and ``on_conflict`` is ``"raise"``.
-    :raises ConflictingEvent: ``"ignore"`` would drop an event of another topic, or in a handler or
-        task one with another payload.
+    :raises ConflictingEvent: In a handler or task, ``"ignore"`` would drop an event that differs from
+        the stored one.
     :raises RefusedMessage: An argument is invalid. The error names it. No event was written, and
         the transaction can continue.
     :raises SubjectErased: The event has personal data of an erased person. No event was written.
@@ -227,8 +227,8 @@ def enqueue_many(
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises RefusedMessage: An event is invalid, or its message id already exists and
         ``on_conflict`` is ``"raise"``.
-    :raises ConflictingEvent: ``"ignore"`` would drop an event of another topic, or in a handler or
-        task one with another payload.
+    :raises ConflictingEvent: In a handler or task, ``"ignore"`` would drop an event that differs from
+        the stored one.
     """
     __traceback_hide__ = True
     if returning not in ("rows", "count"):

@@ -26,7 +26,6 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer.cancelling import write_with_key
 from django_outbox.producer.placement import database_for_event, runs_commit_hooks
 from django_outbox.signals import message_enqueued
-lazy from django_outbox.deliveries.duplicates import are_equal  # It loads cryptography.
 
 OnConflict = Literal["raise", "ignore"]
 type Prepared = tuple[NewMessage, OutboxMessage]
@@ -182,7 +181,7 @@ def store_many(
         _refuse_received_ids(database, duplicates)
     if duplicates and on_conflict == "raise":
         raise DuplicateMessageId(duplicates[0].topic, duplicates[0].message_id)
-    if duplicates:
+    if duplicates and current_context().consumer:
         _refuse_other_content(database, duplicates)
     if on_conflict == "ignore":
         from django_outbox.consumers.replies import note_replies
@@ -206,23 +205,20 @@ def _refuse_received_ids(database: Database, duplicates: Sequence[NewMessage]) -
 
 
 def _refuse_other_content(database: Database, duplicates: Sequence[NewMessage]) -> None:
-    """Raise ``ConflictingEvent`` if a stored event has another topic, or in a handler another payload.
-
-    Elsewhere, the copies of one event often differ, for example in the time at which they arrived.
-    """
+    """Raise ``ConflictingEvent`` unless each event equals the stored one, so that no correction is dropped."""
     __traceback_hide__ = True
-    is_in_handler = bool(current_context().consumer)
-    columns = ["message_id", "topic", "payload"] if is_in_handler else ["message_id", "topic"]
+    from django_outbox.deliveries.duplicates import are_equal  # It loads cryptography.
+
     messages = OutboxMessage.objects.using(database.alias).order_by()
     taken = messages.filter(message_id__in=[row.message_id for row in duplicates])
-    stored = {each.message_id: each for each in taken.only(*columns)}
+    stored = {each.message_id: each for each in taken.only("message_id", "topic", "payload")}
     for row in duplicates:
         first = stored.get(row.message_id)
         if first is None:  # It has just been pruned, or is newer than this transaction's snapshot.
             continue
         if first.topic != row.topic:
             raise ConflictingEvent(row.topic, row.message_id, "topic")
-        if is_in_handler and not are_equal(read_json(row.payload), first.payload):
+        if not are_equal(read_json(row.payload), first.payload):
             raise ConflictingEvent(row.topic, row.message_id, "payload")
 
 

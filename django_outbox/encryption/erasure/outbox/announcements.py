@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
@@ -12,7 +11,7 @@ from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
-from django_outbox.exceptions import ConflictingEvent, ImproperlyConfiguredOutbox
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.producer import enqueue
 
 #: Receivers recognise the events by this aggregate type, whatever their topics are.
@@ -72,8 +71,7 @@ def _send(topic: str, cls: type, subject: Subject, message_id: UUID | None) -> N
     _declare(topic, cls)
     # An erasure that overtook the person's return, or the other way round, would reverse the result.
     is_ordered = bool(outbox_settings().begin_anew_topic)
-    # If the topic has been renamed, a repeated erasure was announced under the old one.
-    with database_for(outbox_alias()).atomic(), suppress(ConflictingEvent):
+    with database_for(outbox_alias()).atomic():
         enqueue(
             topic,
             {"kind": subject.kind, "id": subject.id},
