@@ -33,7 +33,7 @@ def check_discovery(**kwargs: Any) -> Iterator[CheckMessage]:
             f"Nothing imports the event types in {name}, so their events would not be validated, and"
             " their personal fields would be stored in plaintext.",
             hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",
-            id="django_outbox.E056",
+            id="django_outbox.E057",
         )
 
 

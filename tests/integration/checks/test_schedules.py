@@ -140,6 +140,6 @@ def test_so_are_event_types_but_no_other_module_of_that_name(tmp_path):
         project.write("config/settings.py", SETTINGS)
         project.write("config/events/concerts.json", "[]")
         ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
-        assert "django_outbox.E056" not in project.run(ids)
+        assert "django_outbox.E057" not in project.run(ids)
         project.write("config/events/orders.py", declaration)
-        assert "django_outbox.E056" in project.run(ids)
+        assert "django_outbox.E057" in project.run(ids)
