@@ -253,6 +253,24 @@ def versioned_fields(model: type[Model]) -> tuple[str, ...]:
     return tuple(revisions._get_options(model).fields) if revisions.is_registered(model) else ()
 
 
+def row_of_version(version: Any) -> Any:
+    """Return the instance that django-reversion saves when it reverts to this version."""
+    return version._object_version.object
+
+
+def known_parents(queryset: Any) -> list[Any]:
+    """Return the instances that a reverse manager assigns to the foreign keys of the queryset's rows."""
+    return [each for known in queryset._known_related_objects.values() for each in known.values()]
+
+
+def loaded_relatives(instance: Any) -> list[Any]:
+    """Return the related instances that are cached on this one, and so are pickled with it."""
+    relatives = list(instance._state.fields_cache.values())
+    for prefetched in getattr(instance, "_prefetched_objects_cache", {}).values():
+        relatives += getattr(prefetched, "_result_cache", None) or ()
+    return relatives
+
+
 @needs(PLAINTEXT_CHECKS, otherwise=lambda _: False)
 def is_cached_by_cacheops(model: type[Model]) -> bool:
     """Return whether django-cacheops stores the model's rows without a call of ``cache()``."""

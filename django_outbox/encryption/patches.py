@@ -24,6 +24,7 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "xml_serializer",
         "rest_framework",
         "other_packages.audit_names",
+        "other_packages.reverting",
         "other_packages.field_maps",
         "query_caches",
     ),

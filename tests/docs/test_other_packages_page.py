@@ -436,7 +436,7 @@ for exclude, is_copied in [((), True), (("tax_id", "born"), False)]:
     assert (TAX_ID in version.serialized_data) is is_copied
     assert refused("E106", "django-reversion") == ({{"crm.Customer"}} if is_copied else set())
     version.revert()
-    assert Customer.objects.get(pk=bob.pk).tax_id == (TAX_ID if is_copied else "")
+    assert Customer.objects.get(pk=bob.pk).tax_id == TAX_ID
     reversion.unregister(Customer)
 """
 
@@ -751,6 +751,7 @@ for read in (
     lambda: orders.select_related("customer").get().customer.tax_id,
     lambda: list(orders.select_related())[0].customer.tax_id,
     lambda: orders.prefetch_related("customer").get().customer.tax_id,
+    lambda: list(Customer.objects.get().order_set.all())[0].customer.tax_id,
     lambda: orders.values_list("customer__tax_id", flat=True)[0],
     lambda: orders.annotate(number=F("customer__tax_id")).get().number,
     lambda: orders.annotate(number=Subquery(of_order)).get().number,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db.models import QuerySet
+from django.db.models import Model, QuerySet
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.guards.queries import ciphertext_of
@@ -27,6 +27,9 @@ def _should_cache(original: Any, queryset: Any, operation: str) -> bool:
 
 
 def _loads_related_plaintext(queryset: Any) -> bool:
+    # A reverse manager gives each row its parent, which is pickled with it.
+    if _hold_plaintext(compat.known_parents(queryset)):
+        return True
     query = queryset.query
     if not (query.select_related or query.select or query.annotation_select):
         return False
@@ -34,3 +37,16 @@ def _loads_related_plaintext(queryset: Any) -> bool:
     compiler.setup_query()
     loaded = (ciphertext_of(expression) for expression, _sql, _alias in compiler.select)
     return any(each and each not in queryset.model._meta.concrete_fields for each in loaded)
+
+
+def _hold_plaintext(instances: list[Any]) -> bool:
+    """Return whether one of these instances, or one that they have loaded, has an encrypted field."""
+    seen = set()
+    while instances:
+        instance = instances.pop()
+        if isinstance(instance, Model) and id(instance) not in seen:
+            seen.add(id(instance))
+            if any(hasattr(field, "is_encrypted") for field in instance._meta.concrete_fields):
+                return True
+            instances += compat.loaded_relatives(instance)
+    return False

@@ -157,8 +157,8 @@ _PACKAGES = (
         "reversion",
         "django-reversion",
         _copied_by_reversion,
-        "Move these fields to a model that is not registered. If you pass them in exclude instead,"
-        " reverting to a version resets them to their defaults.",
+        "Pass these fields in exclude, or move them to a model that is not registered. Reverting keeps"
+        " their current values, but recovering a deleted row cannot bring them back.",
         "Do not register the model.",
     ),
 )
