@@ -130,6 +130,7 @@ def store_if_durable(*arguments: Any) -> bool:
     :raises InvalidPayload: The call is nested too deeply. Nothing is stored.
     :raises CallNotStored: The call can neither be stored nor bypass the outbox.
     """
+    __traceback_hide__ = True
     outgoing, run = Outgoing(*arguments), current_run.get()
     if run is None and not is_selected(outgoing.name):
         return False

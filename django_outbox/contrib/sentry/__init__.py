@@ -38,7 +38,7 @@ from django_outbox.observers import (
     remove_observer,
     stays_in_trace,
 )
-from django_outbox.signals import consumer_failed
+from django_outbox.signals import consumer_failed, message_dead
 
 if TYPE_CHECKING:
     from django_outbox.consumers.policy import Failed
@@ -136,10 +136,12 @@ def install() -> None:
     """Start recording Sentry spans, propagating traces in message headers, and reporting failures."""
     add_observer(_observer)
     consumer_failed.connect(errors.keep)
+    message_dead.connect(errors.send_dead)
     errors.notice_captures()
 
 
 def uninstall() -> None:
     """Stop recording Sentry spans, adding trace headers to messages, and reporting failures."""
     consumer_failed.disconnect(errors.keep)
+    message_dead.disconnect(errors.send_dead)
     remove_observer(_observer)

@@ -1,4 +1,4 @@
-"""Send Sentry an event for the exception of a task's or consumer's last attempt.
+"""Send Sentry an event for the last attempt of a task or consumer, and for a relay's dead message.
 
 The event is built here, because the SDK would add local variables and the exception's text. See
 https://develop.sentry.dev/sdk/data-model/event-payloads/exception/
@@ -9,12 +9,14 @@ from __future__ import annotations
 import linecache
 import threading
 import traceback
+from collections import deque
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache
 from pathlib import PurePath
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 _CAPTURED: Final = "_django_outbox_captured"
 #: The maximum number of chained exceptions in an event, and of source lines around a frame's line.
 _MAX_EXCEPTIONS, _CONTEXT = 10, 5
+#: Without this, the SDK adds the stack of an event that has no exception, with its local variables.
+_NO_STACK: Final[Any] = {"threads": {"values": []}}
 #: The maximum number of exceptions that a thread keeps until their outcome is decided.
 _MAX_UNDECIDED: Final = 1000
 
@@ -47,6 +51,8 @@ class _Undecided(threading.local):
 
 
 _undecided = _Undecided()
+#: The messages whose handlers have just failed for good. With the local publisher, the relay says so too.
+_reported: Final[deque[UUID]] = deque(maxlen=_MAX_UNDECIDED)
 
 
 @cache
@@ -83,6 +89,8 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     """
     __traceback_hide__ = True
     _, error, scopes = _undecided.errors.pop(id(failed.report), (None, None, None))
+    if is_last and error is not None:
+        _reported.append(message.id)
     is_crash = error is None and failed.cause in (Cause.CRASHED, Cause.TIMED_OUT)
     if not is_last or (vars(error).get(_CAPTURED) if error is not None else not is_crash):
         return
@@ -98,12 +106,25 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     }
     if error is None:
         event["message"] = f"The last attempt of {task or consumer} failed: {failed.reason}"
-        sentry_sdk.capture_event(event)
+        sentry_sdk.capture_event(event | _NO_STACK)
         return
     event["exception"] = {"values": [_described(each) for each in reversed(_chain(error))]}
     # ignore_errors and before_send need the exception. Its traceback would lead to the variables.
     hint = {"exc_info": (type(error), error, None)}
     (scopes or copy_context()).run(sentry_sdk.capture_event, event, hint=hint)
+
+
+def send_dead(message: Message, reason: str, **kwargs: Any) -> None:
+    """Send an event for a message or mail that a relay has given up. This receives ``message_dead``."""
+    if message.id not in _reported:
+        event: Any = {
+            "level": "error",
+            "message": f"A {message.topic!r} message is dead: {reason}",
+            "fingerprint": ["django_outbox", "message_dead", message.topic],
+            "tags": {"outbox.topic": message.topic},
+            "contexts": {"outbox": {"message_id": str(message.id)}},
+        }
+        sentry_sdk.capture_event(event | _NO_STACK)
 
 
 def _chain(error: BaseException | None) -> list[BaseException]:

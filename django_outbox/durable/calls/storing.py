@@ -133,6 +133,7 @@ def capture(
     send: Callable[..., Any], producer: Any, name: str, message: Any, options: Mapping[str, Any]
 ) -> Captured:
     """Let Celery's ``send`` build the message and send its signals, and return the message unsent."""
+    __traceback_hide__ = True
     require(STORED_CALLS)
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)

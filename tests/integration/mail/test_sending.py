@@ -42,6 +42,7 @@ from tests.support.databases import (
     on_every_database_and_mongodb,
     on_mysql,
 )
+from tests.support.sentry import initialised
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.stories import page_of, story
 from tests.support.tenants import HOOK, active, tenant
@@ -224,6 +225,16 @@ def test_a_permanent_refusal_is_dead_at_once_and_names_nobody(smtp, answer, capl
     logged = [vars(each) for each in caplog.records if each.name.startswith("django_outbox")]
     for secret in ("example.com", "diagnosis", "Lovelace"):
         assert secret not in f"{logged} {rows.values().get()}"
+
+
+def test_sentry_hears_of_a_dead_mail(smtp):
+    smtp.data_answer = "554 5.7.1 Your diagnosis"
+    send()
+    with initialised() as sentry:
+        assert relay().dead == 1
+        [event] = sentry.sent("event")
+    assert "554 5.7.1" in event["message"]
+    assert "diagnosis" not in str(event)
 
 
 @pytest.mark.parametrize("answer", [None, "421 4.3.2 closing", "530 5.7.0 log in first"])
