@@ -42,7 +42,7 @@ from django_outbox.databases.bounded import has_none
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.rows import chunks
 from django_outbox.deliveries import conditions
-from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic
+from django_outbox.messages.routing import TASK_CONSUMERS, Kind, fitting_topic
 from django_outbox.models import (
     AuditEntry,
     Delivery,
@@ -99,6 +99,8 @@ _PER_STEP = 20_000
 #: The most deliveries to spare that a confirmation form posts back.
 _SPARED = 50_000
 _WAITING = MessageState.WAITING
+#: No inbox skips these, so a replay of ticked rows includes them only if nothing else is ticked.
+_UNDEDUPLICATED = (Kind.MAIL, Kind.CELERY_TASK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +341,10 @@ class MessageFlow(Flow[Chosen]):
         # Read the leases only once, because a lease can start or expire between two queries.
         in_flight = list(ticked.in_flight().values_list("pk", flat=True))
         free = ticked.exclude(pk__in=in_flight)
-        rows = reach.changeable(free).values_list("id", "status", "topic")
+        changeable = reach.changeable(free)
+        if reach.action.reruns_tasks and ticked.exclude(kind__in=_UNDEDUPLICATED).exists():
+            changeable = changeable.exclude(kind__in=_UNDEDUPLICATED)
+        rows = changeable.values_list("id", "status", "topic")
         matches = [Match(*row, error="", is_in_flight=False) for row in rows]
         seen = _counted(reach, chosen, among, matches, audience)
         seen.counts += Changed(in_flight=len(in_flight), others=free.count() - len(matches))

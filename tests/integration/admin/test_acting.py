@@ -122,6 +122,15 @@ def test_replaying_everything_runs_no_celery_task_again_unless_it_is_named(brows
     assert statuses(by_topic, by_hand) == [Status.PENDING] * 2
 
 
+def test_a_replay_of_ticked_events_leaves_out_the_mail_and_calls_between_them(browse):
+    event = make(Status.PUBLISHED)
+    call = make(Status.PUBLISHED, topic="celery-task.charge", kind=Kind.CELERY_TASK.value)
+    mail = make(Status.PUBLISHED, topic="django-mail.default", kind=Kind.MAIL.value)
+    client = browse("view", "replay")
+    confirm(client, "replay", ask(client, "replay", event, call, mail))
+    assert statuses(event, call, mail) == [Status.PENDING, *[Status.PUBLISHED] * 2]
+
+
 @pytest.mark.parametrize("act", ["requeue", "discard", "replay"])
 def test_each_act_needs_its_own_permission(act, browse):
     message = make(Status.PUBLISHED if act == "replay" else Status.DEAD)
