@@ -136,7 +136,7 @@ def _is_periodic_pruning() -> bool:
 
 
 @shared_task(name="django_outbox.tasks.check_chord", base=OwnTask, bind=True)
-def _check_chord(self: Any, group_id: str, body: str, body_id: str | None) -> None:
+def check_chord(self: Any, group_id: str, body: str, body_id: str | None) -> None:
     """Become a dead letter if the result backend has lost this chord of durable tasks."""
     from django_outbox.durable.chords import fail_if_lost
 
