@@ -1,6 +1,7 @@
-"""End a beat that cannot encrypt its durable calls. It would drop them all, and still look healthy.
+"""Keep beat from dropping durable calls while it still looks healthy. Without the keys, it ends.
 
-Nothing would restart the beat of ``worker -B``, so that one waits for a key provider that is down.
+Nothing would restart the beat of ``worker -B``, so that one waits for a key provider that is down. Every
+beat waits for the database if a call cannot go to the broker instead, because beat never repeats a call.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from django_outbox.encryption.exceptions import EncryptionError, provider_outage
 from django_outbox.encryption.keys.fingerprints import known_fingerprints, verify_for_writing
 from django_outbox.parts import has_keyring
 
-#: The seconds between two attempts to reach a key provider.
+#: The seconds between two attempts to reach a key provider or the database.
 _AGAIN: Final = 5.0
 
 _is_beat: Final = ContextVar("django_outbox_beat", default=False)
@@ -72,6 +73,19 @@ def _wait_for_provider() -> None:
             sleep(_AGAIN)
         else:
             return
+
+
+def waits_for_database(task: str) -> bool:
+    """If beat is the caller, pause before the next attempt to store the task's call, and return True."""
+    if not _is_beat.get():
+        return False
+    logger.warning(
+        "Beat waits for the database, because the call of %r must be stored.",
+        task,
+        extra={"event": "beat_waits", "task": task},
+    )
+    sleep(_AGAIN)
+    return True
 
 
 @contextmanager

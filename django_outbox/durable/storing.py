@@ -17,7 +17,7 @@ from django_outbox.databases.joining import is_handlers_thread, join
 from django_outbox.databases.outboxes import outbox_in
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.durable import broker_options, refusals, steps, transactions
-from django_outbox.durable.beat import ending_beat_without_keys
+from django_outbox.durable.beat import ending_beat_without_keys, waits_for_database
 from django_outbox.durable.calls.bypass import (
     Bypass,
     explain,
@@ -246,7 +246,13 @@ def _commit(outgoing: Outgoing, database: Database, new: NewCall) -> None:
     __traceback_hide__ = True
     connection = database.connection
     was_open = connection.connection is not None
-    if reason := write_call(database, new, is_beside=has_transaction(database)):
+    write = partial(write_call, database, new, is_beside=has_transaction(database))
+    reason = write()
+    while (
+        reason is Bypass.DATABASE_DOWN and outgoing.promises and waits_for_database(outgoing.name)
+    ):
+        reason = write()
+    if reason:
         outgoing.bypass(reason, new)
     has_opened = not was_open and connection.connection is not None
     if has_opened and state.is_worker_or_beat() and outgoing.app.current_worker_task is None:

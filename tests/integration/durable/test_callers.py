@@ -583,6 +583,23 @@ def test_beat_stops_at_a_later_entry_that_it_cannot_encrypt(durable, task, setti
     assert (durable.work(), booked()) == ([], [])
 
 
+@on_postgresql
+def test_beat_waits_for_the_database_with_a_call_that_must_be_stored(durable, monkeypatch):
+    durable.task("shop.bill", atomic=True)(book)
+    durable.configure(DURABLE=["shop.#"])
+    service, context = Service(durable.app, scheduler_cls=Scheduler), copy_context()
+    context.run(beat.verify_keys, service)
+    entry = service.scheduler.add(name="monthly", task="shop.bill", schedule=1, args=[1])
+    connection.close()
+    name = connection.settings_dict["NAME"]
+    monkeypatch.setitem(connection.settings_dict, "NAME", "missing_database")
+    monkeypatch.setattr(beat, "sleep", lambda _: connection.settings_dict.update(NAME=name))
+    context.run(service.scheduler.apply_entry, entry)
+    assert connection.settings_dict["NAME"] == name
+    durable.work()
+    assert booked() == [1]
+
+
 class UnreachableKeys:
     def load(self, name):
         raise TimeoutError
