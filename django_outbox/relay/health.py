@@ -28,7 +28,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.messages.routing import TopicSelection, server_of
-from django_outbox.models import BEAT_RELAY, RelayProcess
+from django_outbox.models import BEAT_RELAY, RelayProcess, ScheduleTiming
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.jobs import jobs_for
@@ -44,6 +44,8 @@ HEARTBEAT_INTERVAL: Final = 10.0
 TOUCH_INTERVAL: Final = 1.0
 #: Seconds between two tests of whether the brokers are up, while the relay has nothing to publish.
 PROBE_INTERVAL: Final = 10.0
+#: A shorter life of a relay shows nothing about the schedules that it lacked.
+_LONG_LIFE: Final = timedelta(hours=1)
 #: Seconds that a stopping relay waits for a broker connection test, which should end before its
 #: publisher is closed.
 _PROBE_GRACE: Final = 1.0
@@ -122,6 +124,7 @@ class Heartbeat:
         self._set_aside_earlier_code(row["schedules"])
         if not self._has_begun:
             # An existing row with this name belongs to an earlier process, so reset the start time.
+            self._keep_time_without(row["schedules"])
             row["started_at"] = DatabaseNow()
         processes = RelayProcess.objects.using(self._database.alias)
         if not processes.filter(name=self._name).update(**row):
@@ -132,12 +135,29 @@ class Heartbeat:
         """Rename this name's row if it lacks one of the schedules. It shows that nothing was missed in its time."""
         if self._has_compared or not schedules:
             return
+        self._set_aside_unless_it_has(set(schedules))
+        self._has_compared = True
+
+    def _keep_time_without(self, schedules: list[str]) -> None:
+        """Set the row aside before a restart resets it, if it shows that a stored schedule is switched off."""
+        own = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
+        if not own.filter(started_at__lt=DatabaseNow() - _LONG_LIFE).exists():
+            return
+        timings = ScheduleTiming.objects.using(self._database.alias)
+        off = {
+            each.version
+            for each in timings
+            if not any(declared.startswith(f"{each.name} ") for declared in schedules)
+        }
+        if off:
+            self._set_aside_unless_it_has(off)
+
+    def _set_aside_unless_it_has(self, schedules: set[str]) -> None:
         own = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
         for pk, declared in own.values_list("pk", "schedules"):
-            if not set(schedules) <= set(declared or ()):
+            if not schedules <= set(declared or ()):
                 name = f"Earlier code of {self._name[:60]} ({pk})"
                 own.filter(pk=pk).update(name=name, stopped_at=F("seen_at"))
-        self._has_compared = True
 
     def beat_in_background(self) -> None:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""

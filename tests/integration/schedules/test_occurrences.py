@@ -305,7 +305,8 @@ def test_a_schedule_that_was_briefly_removed_does_not_make_up_for_that_time(mean
 
 
 @pytest.mark.parametrize("kind", [Heartbeat, TaskHeartbeat])
-def test_nor_does_it_if_the_relays_share_a_heartbeat(database, kind):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_nor_does_it_if_the_relays_share_a_heartbeat(database, kind, restarts):
     def beat():
         kind(database, "relay", EVERY_TOPIC).beat(Totals(), {}, stopped=True)
 
@@ -314,6 +315,9 @@ def test_nor_does_it_if_the_relays_share_a_heartbeat(database, kind):
     with mock.patch.object(registry, "_declared", {}):
         beat()
     RelayProcess.objects.update(started_at=at("09:30:30"), seen_at=at("09:50:05"))
+    if restarts:
+        with mock.patch.object(registry, "_declared", {}):
+            beat()
     beat()
     Process().check("09:50:10")
     assert enqueued() == times("09:50")
