@@ -37,6 +37,8 @@ TASK_CONSUMERS = (TASK_CONSUMER, DURABLE_CONSUMER)
 MAIL = "django-mail"
 #: The first word of the topics of incoming webhooks.
 INCOMING_WEBHOOKS = "incoming-webhook"
+#: The first word of the events about webhook endpoints, which need no consumer.
+ENDPOINT_EVENTS = "webhook-endpoint"
 #: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
 #: data.
 DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")

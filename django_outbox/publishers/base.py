@@ -15,6 +15,7 @@ from django_outbox.foundation.libraries.loggers import lasting_logger
 from django_outbox.foundation.logs import Traceback
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
+from django_outbox.messages.routing import ENDPOINT_EVENTS
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
 
@@ -242,7 +243,7 @@ class ConsumersPublisher(InProcessPublisher):
 
     def _unhandled(self, message: Message, reason: str) -> Receipt:
         """Return the receipt for a message that no consumer handles."""
-        if self._confirms_unhandled:
+        if self._confirms_unhandled or message.topic.startswith(f"{ENDPOINT_EVENTS}."):
             return Receipt(message.id, Outcome.CONFIRMED)
         reason += f", or set OUTBOX['PUBLISHERS'][{self.alias!r}]['WITHOUT_CONSUMER'] to 'confirm'"
         return Receipt(message.id, Outcome.REJECTED, reason, Cause.UNHANDLED, is_unroutable=True)

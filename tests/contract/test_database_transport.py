@@ -6,7 +6,7 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
-from django_outbox import Cancellation, Replace, Unique, cancel
+from django_outbox import Cancellation, Replace, Unique, cancel, enqueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import store_consumers
@@ -143,3 +143,15 @@ def test_deliveries_run_inside_the_transaction_of_a_test():
         send(1, 2, 3)
         consume()
         assert states() == [("done", 1), ("pending", 1), ("done", 1)]
+
+
+def test_an_event_about_a_webhook_endpoint_needs_no_consumer(database, outbox_settings):
+    outbox_settings()
+    with transaction.atomic():
+        about = {"endpoint_id": 1, "owner": "7", "failing_since": None, "failures": 1}
+        enqueue("webhook-endpoint.disabled", about | {"last_error": ""})
+        enqueue("order.unwanted", {})
+    Relay().drain()
+    assert list(OutboxMessage.objects.pending().values_list("topic", flat=True)) == [
+        "order.unwanted"
+    ]

@@ -18,6 +18,7 @@ from django_outbox.exceptions import RefusedMessage
 from django_outbox.foundation.logs import class_name
 from django_outbox.foundation.logs.safety import get_logger
 from django_outbox.foundation.orm.tenancy import UnknownTenant
+from django_outbox.messages.routing import ENDPOINT_EVENTS
 from django_outbox.producer import enqueue
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.declarations import OwnerKey, activated
@@ -26,7 +27,7 @@ from django_outbox.webhooks.outgoing.policy import Change, Health
 
 logger = get_logger("django_outbox.webhooks")
 
-TOPICS: Final = {change: f"webhook-endpoint.{change}" for change in Change}
+TOPICS: Final = {change: f"{ENDPOINT_EVENTS}.{change}" for change in Change}
 
 
 class EndpointHealth:
