@@ -48,7 +48,7 @@ from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.selected.audience import Audience
 from django_outbox.operations.selected.base import Consent
 from django_outbox.operations.selected.deliveries import SelectedDeliveries
-from django_outbox.operations.selected.warnings import warnings_about
+from django_outbox.operations.selected.warnings import count_out_of_order, warnings_about
 
 #: The maximum number of topics that a confirmation page lists.
 _TOPICS: Final = 10
@@ -183,6 +183,8 @@ class Confirmation:
     """Whether counting stopped early, so that the action cannot be confirmed yet."""
     has_unread: bool = False
     """Whether only the start of a broker's queue was checked for forgotten messages."""
+    is_out_of_order: bool = False
+    """Whether a restore runs an event after a later one, which the operator must accept."""
     interrupted: int = 0
     revoked: int = 0
     included: str = ""
@@ -213,6 +215,7 @@ class Confirmation:
         risky = replace(deliveries, consent=Consent(Include.ALL, interrupted=True, revoked=True))
         self.warnings += warnings_about(risky.action, messages, risky, max_chunks=_WARNED_CHUNKS)
         if risky.action is RESTORE:
+            self.is_out_of_order |= bool(count_out_of_order(RESTORE, messages, risky))
             discarded = (messages.filter(RESTORE.takes), risky.changeable())
             self.audience.discards.update(count_reasons(*discarded))
         topics = deliveries.applicable().values_list("topic", flat=True)

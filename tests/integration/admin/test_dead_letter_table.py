@@ -143,6 +143,18 @@ def test_a_requeue_in_the_outbox_says_if_later_events_have_passed(browse):
     assert "already passed 1 " in run("outbox_requeue", "--all", "--dry-run")
 
 
+def test_a_restore_after_a_later_event_needs_a_ticked_box(browse):
+    def page():
+        form = {"_selected_action": [first.pk]}
+        return browse(*OPERATOR).post(f"{LIST}act/restore/", form).text
+
+    first = make(aggregate_type="order", aggregate_id="1")
+    run("outbox_discard", "--all", "--reason", "wrong")
+    assert 'name="out_of_order"' not in page()
+    make("published", aggregate_type="order", aggregate_id="1")
+    assert 'name="out_of_order" value="1" required' in page()
+
+
 def test_a_link_changes_nothing_and_needs_the_permission(browse, orders):
     client = browse(*OPERATOR)
     address = rows(client)[0].actions[1][1] + "&confirmed=1&reason=x"
