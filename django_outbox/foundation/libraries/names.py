@@ -340,6 +340,8 @@ PLAINTEXT_CHECKS: Final = Feature(
         "cacheops.query:QuerySetMixin": "_should_cache",
         "django.contrib.admin.sites": "all_sites",
         "django.contrib.admin.sites:AdminSite": "_registry",
+        "django.db.models.query:QuerySet": "_known_related_objects",
+        "reversion.models:Version": "_object_version",
         "reversion.revisions": "_get_options",
     },
 )

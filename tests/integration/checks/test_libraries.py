@@ -55,7 +55,7 @@ def test_every_name_with_an_underscore_in_a_compat_module_is_listed():
         if node.attr.startswith("_") and not node.attr.endswith("__")
     }
     listed = {name for each in FEATURES for text in each.names.values() for name in text.split()}
-    documented = {"_meta", "_replace", "_current_frames"}
+    documented = {"_meta", "_state", "_replace", "_current_frames"}
     of_python = {"_python_exit"}
     of_some_versions = {"_get_generated_field_dependencies_for_removed_field"}
     assert used - listed == documented | of_python | of_some_versions
