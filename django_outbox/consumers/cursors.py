@@ -1,4 +1,4 @@
-"""Find stale messages: those whose consumer has already applied the same or a higher sequence.
+"""Find stale messages: those whose consumer has already applied a higher sequence, or the same for their topic.
 
 A cursor is a row that stores the highest sequence that one consumer has applied for one aggregate. It
 only increases, and it is updated in the handler's transaction. The row stays locked until that

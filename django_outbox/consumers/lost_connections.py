@@ -104,7 +104,7 @@ class CountingLosses:
 
 
 def is_outage(error: BaseException, alias: str) -> bool:
-    """Return whether a database that a handler needs is away. ``alias`` is the handler's own.
+    """Return whether the error means an outage of a database. ``alias`` is the handler's database.
 
     A database is read-only during a failover, but a replica stays so. A replica is a test mirror or has the
     name of the handler's database, and no router chooses it for writes.

@@ -36,7 +36,7 @@ def _type_error(field: EncryptedField, expected: str, value: object) -> TypeErro
 
 
 class _Textual(EncryptedField):
-    """The base of the text fields. It stores another type's ``str()`` as Django does, unless that is junk."""
+    """The base of the text fields. Like Django's, they convert most other types with ``str()``."""
 
     def to_plaintext(self, value: Any) -> str:
         """Return the value as text, or raise ``TypeError`` if it has no useful text."""

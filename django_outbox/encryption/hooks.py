@@ -44,7 +44,7 @@ column_finders: set[Callable[[], Iterable[Any]]] = set()
 key_guards: set[Callable[[str], None]] = set()
 #: Functions that get a received ``Message`` and its ``Subject`` before it is decrypted, and may raise.
 event_guards: set[Callable[[Any, Any], None]] = set()
-#: Functions that get a ``Subject`` before it is erased or begins anew, and may raise.
+#: Functions that get a ``Subject`` before ``erase()`` or ``begin_anew()`` acts, and may raise.
 subject_guards: set[Callable[[Any], None]] = set()
 #: Functions that get the task's name and the headers of a Celery call, and may add to the headers.
 call_markers: set[Callable[[str, dict[str, Any]], None]] = set()

@@ -130,7 +130,7 @@ class ChangingCommand(ActionCommand):
             )
 
     def _refuse_out_of_order(self, rows: SelectedRows) -> None:
-        """Refuse a restore that later events have passed. Only a route can allow that for a dead event."""
+        """Refuse to restore events that later ones have passed, unless the operator accepts that."""
         if self.options["out_of_order"] or not count_out_of_order(
             rows.action, rows.matching, rows.deliveries
         ):

@@ -1,4 +1,4 @@
-"""Keep a project without tenants from taking the persons of a sender's tenants for one."""
+"""In a project without tenants, refuse to erase a person whose id several of a sender's tenants may use."""
 
 from __future__ import annotations
 
