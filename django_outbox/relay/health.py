@@ -140,14 +140,16 @@ class Heartbeat:
 
     def _keep_time_without(self, schedules: list[str]) -> None:
         """Set the row aside before a restart resets it, if it shows that a stored schedule is switched off."""
+        own = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
+        if not own.filter(started_at__lt=DatabaseNow() - _LONG_LIFE).exists():
+            return
         timings = ScheduleTiming.objects.using(self._database.alias)
         off = {
             each.version
             for each in timings
             if not any(declared.startswith(f"{each.name} ") for declared in schedules)
         }
-        own = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
-        if off and own.filter(started_at__lt=DatabaseNow() - _LONG_LIFE).exists():
+        if off:
             self._set_aside_unless_it_has(off)
 
     def _set_aside_unless_it_has(self, schedules: set[str]) -> None:

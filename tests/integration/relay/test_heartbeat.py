@@ -103,8 +103,8 @@ def test_the_heartbeat_is_not_written_in_every_loop_iteration(database, monkeypa
     with connection.execute_wrapper(watch):
         send(5)
         relay.drain()
-    assert statements == ["UPDATE", "INSERT", "UPDATE"], (
-        "the row is made, and then written at the end"
+    assert statements == ["SELECT", "UPDATE", "INSERT", "UPDATE"], (
+        "an earlier process's row is looked for, and the row is made, and then written at the end"
     )
 
 
