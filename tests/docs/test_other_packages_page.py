@@ -738,6 +738,7 @@ class Order(models.Model):
     customer = models.ForeignKey(Customer, models.CASCADE)
 """
 READ_ORDERS = """
+from cacheops.conf import model_profile
 from django.conf import settings
 from django.db.models import F, OuterRef, Subquery
 from redis import Redis
@@ -758,6 +759,10 @@ for read in (
 ):
     assert read() == TAX_ID
     assert TAX_ID not in str(redis.mget(["none", *redis.keys()]))
+model_profile(Order)["cache_on_save"] = True
+Order(customer=Customer.objects.get()).save()
+assert TAX_ID not in str(redis.mget(["none", *redis.keys()]))
+Order.objects.last().delete()
 redis.flushdb()
 assert orders.select_related("customer").only("customer__uid").get()
 assert redis.keys("q:*")

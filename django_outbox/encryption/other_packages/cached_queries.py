@@ -18,6 +18,13 @@ def patch(module: Any) -> None:
     # When its app is ready, it copies the methods of the mixin to QuerySet.
     owner = QuerySet if hasattr(QuerySet, "_should_cache") else module.QuerySetMixin
     compat.wrap(owner, "_should_cache", _should_cache)
+    compat.wrap(owner, "_cache_results", _cache_results)
+
+
+def _cache_results(original: Any, queryset: Any, key: str, results: Any) -> None:
+    # With cache_on_save, a saved instance is pickled together with the relatives that it has loaded.
+    if not _hold_plaintext(list(results)):
+        original(queryset, key, results)
 
 
 def _should_cache(original: Any, queryset: Any, operation: str) -> bool:

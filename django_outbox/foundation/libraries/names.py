@@ -337,7 +337,7 @@ PLAINTEXT_CHECKS: Final = Feature(
     {
         "cachalot.utils": "is_cachable",
         "cacheops.conf": "model_profile",
-        "cacheops.query:QuerySetMixin": "_should_cache",
+        "cacheops.query:QuerySetMixin": "_cache_results _should_cache",
         "django.contrib.admin.sites": "all_sites",
         "django.contrib.admin.sites:AdminSite": "_registry",
         "django.db.models.query:QuerySet": "_known_related_objects",
