@@ -234,7 +234,7 @@ FEATURES = ours(
 ERASURE_HOOKS = ours("encryption.erasure")
 #: Some checks of durable tasks apply while they are turned off.
 DURABLE_CHECKS = ours("durable durable.checks")
-#: How many of our modules that project may load. Each number is about a tenth above what it does load.
+#: How many of our modules that project may load. Each number is at or a little above what it does load.
 #: Before you raise one, look for an import that pulls in more than it needs.
 MOST_MODULES = {"start-up": 195, "checks": 260, "enqueuing": 246}
 
