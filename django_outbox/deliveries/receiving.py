@@ -149,8 +149,11 @@ class DurableInbox:
         except _MustWait:
             return False
         for arrival in returned:
-            event = _as_loaded(arrival.message, arrival.message.id)
-            self._placeholders.fill(event, _possible_ids([arrival]), arrival.consumer)
+            forms = [self._as_delivered(arrival)]
+            if arrival.consumer and arrival.message.source == outbox_settings().source:
+                forms.append(arrival.message)  # An own event may have been pruned meanwhile.
+            for event in forms:
+                self._placeholders.fill(event, _possible_ids([arrival]), arrival.consumer)
         self._wake(lanes)
         return True
 
@@ -160,7 +163,7 @@ class DurableInbox:
 
     def keep_place(self, refused: Arrival, letter_id: UUID, *, is_new: bool = True) -> None:
         """Let the later events of its aggregate wait for an event that is or becomes this dead letter."""
-        event = _as_loaded(refused.message, refused.message.id)
+        event = self._as_delivered(refused)
         consumers = list(self._subscribers()(event.topic))
         if refused.consumer:
             named: dict[str, tuple[str, ...]] = {refused.consumer: ()}
@@ -189,6 +192,18 @@ class DurableInbox:
             self._is_handed_over = False
             self._consumer_ids = {}
         return subscribers
+
+    def _as_delivered(self, arrival: Arrival) -> Message:
+        """Return the event with the id of its dead letter, and the ordering key of its deliveries."""
+        __traceback_hide__ = True
+        message = arrival.message
+        if arrival.consumer and _keeps_published():
+            own_id = original_id(message, outbox_settings().source)
+            rows = OutboxMessage.objects.using(self._alias).filter(message_id=own_id)
+            stored = self._database.retrying(lambda: {it.id: it for it in messages_of(rows.all())})
+            if own := _own_event(message, stored):
+                return replace(own, id=message.id)
+        return _as_loaded(message, message.id)
 
     def _move_some(self) -> bool:
         if not (self._handover.has_begun or self._database.retrying(self._handover.behind)):

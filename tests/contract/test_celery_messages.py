@@ -11,7 +11,8 @@ from django.db import OperationalError, transaction
 from django_outbox import enqueue
 from django_outbox.brokers.celery.events.format import event_text
 from django_outbox.causes import Cause
-from django_outbox.deliveries.receiving import DurableInbox
+from django_outbox.deliveries.loading import messages_of
+from django_outbox.deliveries.receiving import Arrival, DurableInbox
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.event_types import event_type
 from django_outbox.event_types.sensitive_fields import Mark
@@ -22,7 +23,7 @@ from django_outbox.tenants import tenant_of
 from tests.support.celery_shop import PATH, shop
 from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, states
-from tests.support.receiving import foreign
+from tests.support.receiving import foreign, receive
 from tests.support.registries import forget_event_type
 from tests.support.stored_calls import run
 from tests.support.storing_worker import worker
@@ -283,3 +284,30 @@ def test_an_own_event_that_returns_is_stored_once_and_can_be_replayed(
     shop.tick()
     assert got == [(sent.message_id, payload)] * 2
     assert shop.take(queue) == []
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_later_events_wait_for_an_own_event_that_was_refused(
+    shop, worker, outbox_settings, is_pruned
+):
+    queue = f"{shop.queue}-events"
+    celery = {"APP": PATH, "SEND_TO": {queue: {"order.*": "ledger"}}, "RECEIVE_FROM": [queue]}
+    outbox_settings(CELERY=celery)
+    shop.task(topics=())(book)
+    with transaction.atomic():
+        rows = [enqueue(TOPIC, {"n": n}, aggregate=("order", 7)) for n in (1, 2)]
+    Relay().drain()
+    source = messages_of(OutboxMessage.objects.all())[0].source
+    first, second = (
+        foreign(row.payload, event_id=row.message_id, aggregate=7, source=source) for row in rows
+    )
+    DurableInbox("default").keep_place(Arrival(first, queue, "ledger"), first.id)
+    receive(second, consumer="ledger")
+    shop.tick()
+    assert booked() == []
+    if is_pruned:
+        OutboxMessage.objects.filter(pk=rows[0].pk).delete()
+    receive(first, consumer="ledger")
+    shop.tick()
+    shop.tick()
+    assert (sorted(booked()) if is_pruned else booked()) == [1, 2]
