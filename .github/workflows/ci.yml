@@ -19,7 +19,7 @@ jobs:
       matrix:
         steps:
           - style imports migrations types docs package canaries
-          - newcomer quick_oldest
+          - newcomer
           - released
           - tests
     uses: ./.github/workflows/steps.yml

@@ -18,6 +18,7 @@ for name in ("acme", "beta"):
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "apps", ["SHARED_APPS", pytest.param("TENANT_APPS", marks=pytest.mark.deep)]
 )

@@ -30,7 +30,7 @@ def commands(heading):
     return [f"$ {line} --once" if "outbox_relay" in line else f"$ {line}" for line in lines]
 
 
-@pytest.mark.full_except("SHARED_APPS")
+@pytest.mark.full
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])
 @pytest.mark.thorough
 def test_a_schema_for_each_tenant(schemas, outbox_in):
