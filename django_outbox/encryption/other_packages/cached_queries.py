@@ -23,7 +23,8 @@ def patch(module: Any) -> None:
 
 def _cache_results(original: Any, queryset: Any, key: str, results: Any) -> None:
     # With cache_on_save, a saved instance is pickled together with the relatives that it has loaded.
-    if not _hold_plaintext(list(results)):
+    rows = [each for each in results if isinstance(each, Model)]
+    if not _hold_plaintext([it for row in rows for it in compat.loaded_relatives(row)]):
         original(queryset, key, results)
 
 
@@ -47,13 +48,15 @@ def _loads_related_plaintext(queryset: Any) -> bool:
 
 
 def _hold_plaintext(instances: list[Any]) -> bool:
-    """Return whether one of these instances, or one that they have loaded, has an encrypted field."""
+    """Return whether one of these instances, or one of their relatives, has loaded an encrypted field."""
     seen = set()
     while instances:
         instance = instances.pop()
         if isinstance(instance, Model) and id(instance) not in seen:
             seen.add(id(instance))
-            if any(hasattr(field, "is_encrypted") for field in instance._meta.concrete_fields):
+            fields = instance._meta.concrete_fields
+            encrypted = {field.attname for field in fields if hasattr(field, "is_encrypted")}
+            if encrypted and encrypted - instance.get_deferred_fields():
                 return True
             instances += compat.loaded_relatives(instance)
     return False
