@@ -56,5 +56,6 @@ def occurrences():
     _relays("gamma")
     _miss_an_occurrence("acme", "gamma")
     _relays("acme", "gamma")
-    assert [take_notes(name) for name in ("acme", "gamma")] == [["yearly"], ["yearly"]]
+    # It is the same occurrence as before, so only the new tenant gets it.
+    assert [take_notes(name) for name in ("acme", "gamma")] == [[], ["yearly"]]
     assert not Schedule.objects.filter(tenant="beta").exists()
