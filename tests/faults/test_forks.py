@@ -132,6 +132,7 @@ def test_a_wait_for_a_lock_gives_way_to_a_fork(database, monkeypatch, caplog):
 
 
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_pool_without_an_event_loop_waits_for_a_job_and_logs_that(monkeypatch, caplog):
     def job():
         began.set()
