@@ -27,6 +27,7 @@ from django_outbox.exceptions import (
     TimeLimitExceeded,
 )
 from django_outbox.foundation.logs import class_name
+from django_outbox.runtime.limits import process
 
 #: The exceptions with which Celery's pools end a task. Their packages may not be installed.
 _POOLS_TIME_LIMITS: Final = ("SoftTimeLimitExceeded", "gevent.timeout.Timeout")
@@ -70,7 +71,7 @@ class NoticingCutStatements:
 def _is_symptom(error: BaseException) -> bool:
     is_of_celery = any(each.__module__ == "celery.exceptions" for each in type(error).__mro__)
     is_decided = is_of_celery or isinstance(error, _DECIDED) or is_pools_time_limit(error)
-    return isinstance(error, Exception) and not is_decided
+    return isinstance(error, Exception) and not is_decided and not process.is_shutdown(error)
 
 
 def _watch(connection: BaseDatabaseWrapper) -> None:

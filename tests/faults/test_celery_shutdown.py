@@ -35,6 +35,16 @@ def test_a_cold_shutdown_counts_no_attempt(woken, pool, stop, environment):
     assert "shut down" in delivery.last_error
 
 
+@pytest.mark.full
+def test_a_cold_shutdown_during_a_query_counts_no_attempt(woken):
+    worker = woken.worker("--pool", "solo", "--time-limit", "300")
+    woken.send("invoice.issued", {"do": "query", "seconds": 5})
+    woken.diary.wait_for("querying")
+    worker.signal(signal.SIGQUIT)
+    worker.wait()
+    assert Delivery.objects.get().attempts == 0, worker.text
+
+
 def test_the_workers_hard_time_limit_still_counts(woken):
     woken.worker("--time-limit", "3")
     woken.send("invoice.issued", {"do": "hang", "seconds": 60})

@@ -18,7 +18,7 @@ from logging.handlers import MemoryHandler
 from pathlib import Path
 from typing import Any
 
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models import F
 
 from django_outbox import Message, enqueue
@@ -66,6 +66,10 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
             enqueue("receipt.printed", {"for": str(message.id)})
         case "sleep":
             time.sleep(order["seconds"])
+        case "query":
+            with connection.cursor() as cursor:
+                note("querying", message)
+                cursor.execute("SELECT pg_sleep(%s)", [order["seconds"]])
         case "hang":
             hang(order["seconds"])
         case "never return":
