@@ -130,6 +130,9 @@ def test_a_worker_that_is_killed_before_it_has_stored_the_events_loses_none(call
         database.refuse()
         ids = called.call(*events(3))
         worker.wait_for_line(HOLDING)
+        if not called.plant:  # Redis loses a message that kombu has taken and not yet noted.
+            wait_until(lambda: not called.waiting(called.events), "the worker has taken them")
+            wait_until(lambda: left_on_broker(called) >= 3, "the worker has noted them")
         worker.close()
     wait_until(lambda: left_on_broker(called) >= 3, "the broker still has them")
     assert not OutboxMessage.objects.exists()
