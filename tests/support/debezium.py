@@ -115,6 +115,15 @@ class KafkaSink(BasePythonChangeHandler):
             each.get()
 
 
+class EngineWithHeaders(DebeziumEngine):
+    """Converts the headers to JSON too, as Debezium Server does. The package has no option for that."""
+
+    def _resolve_format(self) -> Any:
+        as_json = jpype.JClass("io.debezium.engine.format.Json").class_
+        formats = jpype.JClass("io.debezium.engine.format.KeyValueHeaderChangeEventFormat")
+        return formats.of(as_json, as_json, as_json)
+
+
 def run_server(properties: dict[str, str]) -> None:
     ensure_jvm_started(jvm_opts=_JVM)
     kind = properties["debezium.sink.type"]
@@ -122,12 +131,7 @@ def run_server(properties: dict[str, str]) -> None:
     options = {n.removeprefix(prefix): v for n, v in properties.items() if n.startswith(prefix)}
     sink = RabbitMQSink(options) if kind == "rabbitmq" else KafkaSink(options)
     assert {properties[f"debezium.format.{part}"] for part in _SERIALIZED} == {"json"}
-    as_json = jpype.JClass("io.debezium.engine.format.Json").class_
-    formats = jpype.JClass("io.debezium.engine.format.KeyValueHeaderChangeEventFormat")
-    engine = DebeziumEngine(
-        engine_properties(properties), sink, format=formats.of(as_json, as_json, as_json)
-    )
-    engine.run()
+    EngineWithHeaders(engine_properties(properties), sink).run()
 
 
 def run_connect(connector: dict[str, Any], servers: str) -> None:
