@@ -107,9 +107,9 @@ def _pending_beside(
     last_new = Counter[_Aggregate]()
     lengths = Counter[_Aggregate]()
     groups = _pending_of(aggregates, using).values_list("aggregate_type", "aggregate_id")
-    last = Max("id", filter=_IS_NEW, default=0)
+    last = Max("id", filter=_IS_NEW)  # On MySQL, Django 5.2 refuses 0 as the default of an id.
     for type_, id_, pk, number in groups.annotate(last=last, number=Count("id")):
-        last_new[type_, id_] = pk
+        last_new[type_, id_] = pk or 0
         lengths[type_, id_] = number
     lengths.subtract(map(_aggregate_of, events.values()))
     return last_new, lengths
