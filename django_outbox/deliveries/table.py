@@ -68,7 +68,7 @@ FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 _FIRST: Final = """(
     SELECT id FROM {table} {order_index}
     WHERE destination_id = anchor.destination_id AND ordering_key = anchor.ordering_key AND {condition}
-    ORDER BY {first_by} LIMIT 1{offset}
+    ORDER BY {anchor_by}{first_by} LIMIT 1{offset}
 )"""
 _HEADS: Final = "SELECT {first_pending}, {first_blocked} FROM {keys}"
 _BLOCKED_BESIDE: Final = """
@@ -249,6 +249,7 @@ class DeliveryTable(ABC):
             "failures": "anchor.attempts",
             "flagged_order": "id",
             "lane_order": "queue, niceness, limited_task, available_at",
+            "anchor_by": "",
             "first_by": "id",
             "last_by": "id DESC",
             "is_call": f"topic LIKE '{DURABLE_TASKS}.%%'",

@@ -143,6 +143,8 @@ class MySQLStore(DeliveryStore):
             "since": f"available_at >= {_MYSQL_EPOCH} + INTERVAL %s MICROSECOND AND",
             "due_since": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, available_at)",
             "now_in_microseconds": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, {MYSQL_NOW})",
+            # MySQL does not see that an outer row makes these columns constant, and would sort.
+            "anchor_by": "destination_id, ordering_key, ",
             "may_unblock": "may_unblock = TRUE",
             "for_update": "FOR UPDATE",
             "skip_locked": "FOR UPDATE SKIP LOCKED",

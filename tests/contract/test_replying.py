@@ -7,7 +7,7 @@ from datetime import timedelta
 from threading import Barrier
 
 import pytest
-from django.db import NotSupportedError, transaction
+from django.db import NotSupportedError, connection, transaction
 from django.db.models import F
 
 from django_outbox import reply
@@ -124,7 +124,8 @@ def test_a_run_sends_only_the_replies_that_have_changed(runs, expected):
 
 @on_postgresql_and_mysql
 def test_a_reply_takes_three_statements_beside_its_event(django_assert_num_queries):
-    with transaction.atomic(), django_assert_num_queries(4):
+    for_event = 1 if connection.features.can_return_rows_from_bulk_insert else 2
+    with transaction.atomic(), django_assert_num_queries(3 + for_event):
         answer(ORDER, "A")
 
 
