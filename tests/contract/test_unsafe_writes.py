@@ -35,7 +35,6 @@ def transport(database, outbox_settings):
     outbox_settings(**SETTINGS, MAIL={})
     with isolated_registry():
         yield
-    asyncio.run(sync_to_async(connections.close_all)())
 
 
 def handle(work, **options):

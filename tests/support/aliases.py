@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
+from asgiref.sync import SyncToAsync
 from django.apps import apps
 from django.db import connections
 
@@ -15,14 +17,12 @@ def set_up(**changes: Any) -> Iterator[None]:
     """Other settings of the alias, for all connections that are opened meanwhile."""
     settings = connections.settings["default"]
     options = {**settings.get("OPTIONS", {}), **changes.pop("OPTIONS", {})}
-    connections["default"].close()
-    del connections["default"]
+    _forget_default()
     connections.settings["default"] = {**settings, "OPTIONS": options, **changes}
     try:
         yield
     finally:
-        connections["default"].close()
-        del connections["default"]
+        _forget_default()
         connections.settings["default"] = settings
 
 
@@ -31,8 +31,19 @@ def point_default_at(alias: str, found: dict[str, Any] | None = None) -> None:
 
     ``found``: its settings, where it is no alias of all tests.
     """
-    connections["default"].close()
-    del connections["default"]
+    _forget_default()
     connections.settings["default"] = {**(found or connections.settings[alias])}
     # Django caches content types by alias, and each database has given them other ids.
     apps.get_model("contenttypes", "ContentType").objects.clear_cache()
+
+
+def _forget_default() -> None:
+    """Discard the connections that would outlive a change of the settings."""
+    connections["default"].close()
+    del connections["default"]
+    # Under asyncio.run(), all tests share one thread of sync_to_async(), which has its own connections.
+    executor = SyncToAsync.single_thread_executor
+    if executor._threads:
+        SyncToAsync.single_thread_executor = ThreadPoolExecutor(max_workers=1)
+        with executor:
+            executor.submit(connections.close_all).result()

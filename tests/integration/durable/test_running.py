@@ -11,7 +11,7 @@ from celery import Task, chord, signals
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import Ignore, Reject, Retry
 from django.core.management import call_command
-from django.db import OperationalError, connection, connections, transaction
+from django.db import OperationalError, connection, transaction
 
 from django_outbox import enqueue, reply
 from django_outbox.encryption import Erased
@@ -436,10 +436,7 @@ def truncate():
 
 
 def write_in_another_thread():
-    try:
-        asyncio.run(sync_to_async(book)(2))
-    finally:
-        asyncio.run(sync_to_async(connections.close_all)())
+    asyncio.run(sync_to_async(book)(2))
 
 
 @on_mysql
