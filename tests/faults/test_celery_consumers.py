@@ -37,6 +37,22 @@ def left_on_broker(called):
     return sum(BOOK.encode() in entry for each in entries for entry in each)
 
 
+def hold(called, worker, number):
+    """Send events that the worker cannot store, and return their ids once it holds all of them."""
+    ids = called.call(*events(number))
+    worker.wait_for_line(HOLDING)
+    wait_until(lambda: not called.waiting(called.events), "the worker has taken them")
+    if not called.plant:  # Redis loses a message that kombu has taken and not yet noted.
+        wait_until(lambda: left_on_broker(called) >= number, "the worker has noted them")
+    return ids
+
+
+def supervise(called, worker):
+    """Any worker of Celery 5.7.0 can exit if it loses Redis while it holds messages."""
+    if not called.plant and celery.__version__ == "5.7.0":
+        worker.restart_until(lambda: worker.text.count("Connected to redis") > 1, "it is back")
+
+
 def assert_each_takes_effect_once(called, worker, ids):
     """Wait for the effects, and check that nothing is left which could repeat one."""
     called.wait(lambda: len(called.booked()) >= len(ids), "all have taken effect")
@@ -128,11 +144,7 @@ def test_a_worker_that_is_killed_before_it_has_stored_the_events_loses_none(call
         called.use_transport_options(**SOON_RESTORED)
     with called.worker_behind_proxies() as (worker, database, _):
         database.refuse()
-        ids = called.call(*events(3))
-        worker.wait_for_line(HOLDING)
-        if not called.plant:  # Redis loses a message that kombu has taken and not yet noted.
-            wait_until(lambda: not called.waiting(called.events), "the worker has taken them")
-            wait_until(lambda: left_on_broker(called) >= 3, "the worker has noted them")
+        ids = hold(called, worker, 3)
         worker.close()
     wait_until(lambda: left_on_broker(called) >= 3, "the broker still has them")
     assert not OutboxMessage.objects.exists()
@@ -147,9 +159,7 @@ def test_events_that_were_stored_but_not_acknowledged_take_effect_once(called, f
         called.use_transport_options(**SOON_RESTORED)
     with called.worker_behind_proxies() as (worker, database, broker):
         database.refuse()
-        ids = called.call(*events(3))
-        worker.wait_for_line(HOLDING)
-        wait_until(lambda: not called.waiting(called.events), "the worker has all of them")
+        ids = hold(called, worker, 3)
         broker.stall()
         database.accept()
         wait_until(Delivery.objects.exists, "the worker has stored events")
@@ -160,8 +170,10 @@ def test_events_that_were_stored_but_not_acknowledged_take_effect_once(called, f
         if fault == "killed":
             worker = called.worker()
         else:
+            worker.wait_for_line("Connection to broker lost")
             broker.flow()
             broker.accept()
+            supervise(called, worker)
         # RabbitMQ does not count unacknowledged messages. This event follows the redelivered ones.
         ids += called.call(*events(1))
         assert_each_takes_effect_once(called, worker, ids)
@@ -230,20 +242,16 @@ def test_held_messages_return_to_rabbitmq_before_its_consumer_timeout(called):
 @on_brokers("rabbitmq", "redis")
 def test_a_worker_that_loses_its_broker_while_it_holds_events_gets_them_again(called):
     if not called.plant:
-        if celery.__version__ == "5.7.0":
-            pytest.skip(
-                "any worker of Celery 5.7.0 can exit if it loses Redis while it holds messages"
-            )
         called.use_transport_options(**SOON_RESTORED)
     with called.worker_behind_proxies() as (worker, database, broker):
         database.refuse()
-        ids = called.call(*events(3))
-        worker.wait_for_line(HOLDING)
+        ids = hold(called, worker, 3)
         broker.refuse()
         worker.wait_for_line("Connection to broker lost")
         ids += called.call(*events(2))
         database.accept()
         broker.accept()
+        supervise(called, worker)
         assert_each_takes_effect_once(called, worker, ids)
 
 
