@@ -246,12 +246,15 @@ class MySQL(Database):
 
     @contextmanager
     def waiting_at_most(self, seconds: int) -> Iterator[None]:
+        restore = "SET SESSION innodb_lock_wait_timeout = DEFAULT"
         with self.lock_timeout(), self.connection.cursor() as cursor:
             cursor.execute("SET SESSION innodb_lock_wait_timeout = %s", [seconds])
             try:
                 yield
-            finally:
-                cursor.execute("SET SESSION innodb_lock_wait_timeout = DEFAULT")
+            except BaseException:
+                self._undo(restore)  # Django may refuse further statements in this transaction.
+                raise
+            cursor.execute(restore)
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         unique = {row.message_id: row for row in reversed(rows)}
@@ -742,5 +745,5 @@ class MySQL(Database):
             with self.connection.cursor() as cursor:
                 cursor.execute(sql, params)
         except Error:
-            # The connection is broken. Closing it ends the session, with its locks and settings.
+            # The connection is unusable. Closing it ends the session, with its locks and settings.
             self.connection.close()

@@ -279,6 +279,16 @@ def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog
             send_with_key(task.s(2), Unique("once"))
 
 
+@on_mysql
+def test_a_failed_write_beside_the_caller_keeps_its_error_and_leaves_no_timeout(database):
+    with suppress(KeyError), database.atomic(), database.waiting_at_most(1):
+        transaction.set_rollback(True)  # As Django does if one of its own writes fails.
+        raise KeyError
+    with database.connection.cursor() as cursor:
+        cursor.execute("SELECT @@innodb_lock_wait_timeout = @@GLOBAL.innodb_lock_wait_timeout")
+        assert cursor.fetchone() == (1,)
+
+
 @on_every_database
 def test_delay_on_commit_runs_only_after_a_commit(no_earlier_rollback, durable, task, caplog):
     for failed in (marked_for_rollback, aborted):
