@@ -83,7 +83,7 @@ def test_text_columns_are_converted_in_place(project):
     read_old = read + "assert Customer.objects.get().tax_id == '123'"
     project.run(*migrate, read_old, "$ outbox_reencrypt crm.customer.tax_id crm.other")
     after = during_the_move.replace(", previously=[FernetEncryptedFields()]", "")
-    after = after.replace('("tax_id")', '("tax_id", unique=True)') + others.format("new", "new", "")
+    after = after.replace('"])', '"], unique=True)') + others.format("new", "new", "")
     project.write("crm/models.py", after)
     project.run(*migrate, read + "assert Customer.objects.get(tax_id='123')")
 
