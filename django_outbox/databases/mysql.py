@@ -254,6 +254,7 @@ class MySQL(Database):
             except BaseException:
                 self._undo(restore)  # Django may refuse further statements in this transaction.
                 raise
+            # _undo() would hide a lost connection here, and the write would seem to commit.
             cursor.execute(restore)
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:

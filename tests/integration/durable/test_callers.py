@@ -281,9 +281,12 @@ def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task, caplog
 
 @on_mysql
 def test_a_failed_write_beside_the_caller_keeps_its_error_and_leaves_no_timeout(database):
-    with suppress(KeyError), database.atomic(), database.waiting_at_most(1):
+    def fail():
         transaction.set_rollback(True)  # As Django does if one of its own writes fails.
         raise KeyError
+
+    with pytest.raises(KeyError), database.atomic(), database.waiting_at_most(1):
+        fail()
     with database.connection.cursor() as cursor:
         cursor.execute("SELECT @@innodb_lock_wait_timeout = @@GLOBAL.innodb_lock_wait_timeout")
         assert cursor.fetchone() == (1,)
